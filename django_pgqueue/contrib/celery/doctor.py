@@ -106,7 +106,7 @@ def _payloads(app: Celery, options: Options) -> Iterator[CheckMessage]:
     if names := sorted(kind for kind in app.conf.accept_content or () if "pickle" in kind and kind not in PICKLE):
         yield Info(
             f"Celery's accept_content allows {_listed(names)}, which may use pickle.",
-            hint="Unless it verifies a signature first, anyone who can write to the jobs table can run code in workers.",
+            hint="Unless it verifies a signature first, write access to the jobs table allows running code.",
             id=f"{PREFIX}.I007",
         )
 
