@@ -18,6 +18,7 @@ from django_pgqueue.models.calls import CALL_COLUMNS, call_of, with_json_text
 from django_pgqueue.models.search import group_search
 from django_pgqueue.models.statuses import index_scans
 
+from . import quotas
 from .job_summary import wait_reason_html
 from .readonly import ReadOnlyAdmin
 
@@ -100,6 +101,8 @@ class GroupRow(NamedTuple):
 def view(model_admin: ReadOnlyAdmin, request: HttpRequest) -> HttpResponse:
     if not model_admin.has_view_permission(request):
         raise PermissionDenied
+    if request.method == "POST":
+        return quotas.resume(model_admin, request)
     parameters = {
         "listed": LISTED_GROUPS,
         "stride": SAMPLE_STRIDE,
@@ -115,6 +118,7 @@ def view(model_admin: ReadOnlyAdmin, request: HttpRequest) -> HttpResponse:
         groups = [_row(jobs[job_id], list_url, *counts) for job_id, *counts, _ in found if job_id in jobs]
     context = {
         **model_admin.page_context(request, gettext("Concurrency groups")),
+        **quotas.context(model_admin, request),
         "groups": groups,
         "is_truncated": len(found) == SHOWN_GROUPS,
         "is_sampled": any(row[-1] for row in found),
