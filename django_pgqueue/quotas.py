@@ -121,7 +121,7 @@ class Quota:
 
     # Django's templates call no method that has this attribute.
     for _method in (acquire, aacquire, pause, apause, resume, aresume):
-        _method.alters_data = True  # type: ignore[attr-defined]
+        _method.alters_data = True  # type: ignore[union-attr]
     del _method
 
 
