@@ -6,10 +6,12 @@ Each function takes a `Stage` and returns when the fault is over. The function n
 """
 
 import itertools
+import os
 import signal
 import time
 from collections.abc import Callable
 from contextlib import ExitStack
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import psycopg
@@ -18,7 +20,7 @@ from .faults import LOCK_TABLE_SQL
 from .fleet import Fleet, Worker
 from .kinds import LEASE_SECONDS
 from .producers import Ledger, Producer
-from .server import Server
+from .server import PASSWORD, Server
 
 if TYPE_CHECKING:
     from tests.support.proxy import Proxy  # Requires django.setup().
@@ -41,6 +43,7 @@ SELECT count(*)
    AND attempt.outcome = %s
 """
 
+COUNTED_SQL = "SELECT id FROM django_pgqueue_jobattempt WHERE counted"
 RUNNING_SQL = "SELECT id FROM django_pgqueue_job WHERE status = 'running'"
 RUNNING_SLOW_SQL = "SELECT id FROM django_pgqueue_job WHERE status = 'running' AND task_path LIKE '%.slow'"
 
@@ -246,6 +249,43 @@ def lock_table(stage: Stage) -> None:
         time.sleep(5)
 
 
+def lock_table_for_leases(stage: Stage) -> None:
+    """Lock the table for two leases while jobs run. Afterward, no worker may recover another's job."""
+    time.sleep(30)  # New workers recover nothing.
+    stage.enqueue("slow")
+    stage.wait_until(lambda: stage.server.fetch(RUNNING_SLOW_SQL))
+    with stage.server.connect() as connection:
+        connection.execute("BEGIN; SET LOCAL lock_timeout = '5s'")
+        connection.execute(LOCK_TABLE_SQL)
+        time.sleep(LEASE_SECONDS * 2)
+    time.sleep(LEASE_SECONDS)
+    assert not stage.server.fetch(COUNTED_SQL), "A job lost an attempt."
+
+
+def rotate_password(stage: Stage) -> None:
+    """Require a password that the running worker lacks, start one that has it, and later stop the old one."""
+    old = stage.worker
+    [(path,)] = stage.server.fetch("SHOW hba_file")
+    rules = Path(path).read_text()
+    stage.server.fetch(f"ALTER ROLE postgres PASSWORD '{PASSWORD}'")
+    os.environ["PGPASSWORD"] = PASSWORD  # For this process and the workers that it starts from now on.
+    Path(path).write_text(f"host all all 127.0.0.1/32 scram-sha-256\n{rules}")
+    try:
+        stage.server.fetch("SELECT pg_reload_conf()")
+        old.is_expected_to_exit = True
+        stage.fleet.replace_workers()
+        stage.server.fetch(f"{TERMINATE_SQL} AND application_name LIKE 'pgqueue task%' AND state = 'idle'")
+        stage.wait_until(lambda: "Claiming no jobs until a login works" in old.log_file.read_text())
+        time.sleep(10)
+        old.signal_supervisor(signal.SIGTERM)
+        old.process.wait(TIMEOUT_SECONDS)
+    finally:
+        del os.environ["PGPASSWORD"]
+        Path(path).write_text(rules)
+        stage.server.fetch("SELECT pg_reload_conf()")
+    assert not stage.server.fetch(f"{COUNTED_SQL} AND message LIKE '%password%'"), "A job lost an attempt."
+
+
 # ---- Network
 
 
@@ -302,6 +342,8 @@ FAULTS = {
         LoneFault("no free connections for 10 s", 1, no_free_connections),
         LoneFault("read-only for 10 s", 1, read_only),
         LoneFault("job table locked for 5 s", 1, lock_table),
+        LoneFault("job table locked for two leases", 3, lock_table_for_leases),
+        LoneFault("password rotated, old worker stopped 10 s later", 1, rotate_password),
         LoneFault("all packets dropped for 20 s", 1, half_open),
         LoneFault("open connections blackholed", 1, forgotten_connections),
         LoneFault("five claims whose COMMIT reply is lost", 1, lose_answers_of_claims),

@@ -8,6 +8,8 @@ from typing import Any
 import private_postgres
 import psycopg
 
+PASSWORD = "rotated"  # The server asks for it only during the fault `rotate_password`.
+
 
 class Server(private_postgres.Server):
     """A server with *connections* as its max_connections, plus any other *settings*."""
@@ -33,7 +35,8 @@ class Server(private_postgres.Server):
     @property
     def outside(self) -> str:
         """A conninfo that bypasses the proxy. Only a server restart affects these connections."""
-        return f"host=127.0.0.1 port={self.port} user=postgres dbname=postgres application_name=outside"
+        login = f"user=postgres password={PASSWORD}"
+        return f"host=127.0.0.1 port={self.port} {login} dbname=postgres application_name=outside"
 
     def connect(self) -> psycopg.Connection:
         """Open a direct autocommit connection with a short lock timeout."""

@@ -56,7 +56,7 @@ class JobBorrower(Resources):
     @property
     def interruption(self) -> type[Interruption] | None:
         job = self._job
-        return None if job is None else job.lost_reason or (job.code and job.code.reason)
+        return None if job is None else job.lost_reason or (job.code.reason if job.code else None)
 
     @contextmanager
     def waiting(self, seconds: float) -> Iterator[None]:

@@ -130,3 +130,14 @@ if hasattr(noop, "order_key"):
         "limited": noop_limited,
         "limited-later": noop_limited.using(run_after=datetime.now(UTC) + timedelta(days=30)),
     }
+
+
+if SCHEDULES := json.loads(os.environ["BENCH_OPTIONS"]).get("schedules"):
+    from django_pgqueue import schedule
+
+    @task
+    def scheduled() -> None:
+        pass
+
+    for number in range(SCHEDULES):
+        schedule("0 0 29 2 *", name=f"leap day {number}")(scheduled)
