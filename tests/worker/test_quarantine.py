@@ -398,5 +398,6 @@ def statements_that_fail(monkeypatch):
 
 @pytest.fixture
 def server_is_old(monkeypatch):
-    """Skip the delay that recovery observes after a server restart."""
+    """Skip the delays that recovery observes after a server restart and for an expired lease."""
     monkeypatch.setattr(Session, "max_reconnect_seconds", lambda self, longest_pause: 0.0)
+    monkeypatch.setattr("django_pgqueue.worker.maintenance.recovery.CONFIRM_SECONDS", 0.0)
