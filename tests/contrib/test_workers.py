@@ -13,10 +13,12 @@ import pytest
 from celery.exceptions import TimeLimitExceeded, WorkerLostError
 from django.db import connection, transaction
 
+from django_pgqueue.contrib.celery.checks import TESTED_VERSIONS
 from django_pgqueue.models import Job
 from tests.settings import database_url
 from tests.support.app.models import Mark
 from tests.support.helpers import PATIENCE_SECONDS, wait_until
+from tests.support.packages import programs_with
 from tests.support.proxy import Proxy
 from tests.support.releases import RELEASES, extract_package
 from tests.support.workers import (
@@ -31,6 +33,8 @@ from tests.support.workers import (
 
 from .helpers import job_of, marks
 from .project import tasks
+
+OLDER_MINORS = [f"5.{minor}" for minor in range(TESTED_VERSIONS[0][1], TESTED_VERSIONS[1][1])]
 
 pytestmark = pytest.mark.django_db(transaction=True)
 slow = pytest.mark.slow
@@ -134,23 +138,46 @@ def test_a_task_starts_after_one_round_trip(start_celery_worker, proxy):
     assert "_celery_started" in start and "celery_revocation" in start and "BEGIN" not in start
 
 
+def test_flags_copied_from_celery_get_warnings(start_celery_worker, tmp_path):
+    (tmp_path / "any_queue.py").write_text(
+        "from tests.contrib.project.settings import *\nTASKS['default']['QUEUES'] = []"
+    )
+    flags = ("--burst", "--queue", "celery,email", "--max-memory", "500000000")
+
+    worker = start_celery_worker(*flags, "--settings", "any_queue", PYTHONPATH=str(tmp_path))
+
+    assert worker.wait() == 0
+    assert "Use --queue default." in worker.log and "--max-memory is 500000000 MB" in worker.log
+
+
 @pytest.mark.rabbitmq
-def test_a_scenario_has_the_same_results_on_celery_with_rabbitmq(rabbit, start_celery_worker, proxy, tmp_path):
+@pytest.mark.parametrize("minor", [*(pytest.param(each, marks=pytest.mark.package) for each in OLDER_MINORS), None])
+def test_a_scenario_has_the_same_results_on_celery_with_rabbitmq(rabbit, start_celery_worker, proxy, tmp_path, minor):
+    """*minor* is the version of Celery in both workers and in the scenario. ``None`` is the installed one."""
+    version = {}
+    if minor:
+        [packages] = programs_with(f"celery=={minor}.*").parent.glob("lib/*/site-packages")
+        version["PYTHONPATH"] = str(packages)
+
     def observe(url, folder):
-        seen = json.loads(run("tests.contrib.project.scenario", TEST_BROKER_URL=url))
+        seen = json.loads(run("tests.contrib.project.scenario", TEST_BROKER_URL=url, **version))
         with tasks.app.connection_for_write(url) as broker:  # Celery's worker can't store results in an outage
             end_during_outage(proxy, folder, ["success", "retry"], connection=broker, ignore_result=True)
         return seen | {"outage": sorted(path.name for path in folder.iterdir())}
 
-    with celerys_own_worker(tmp_path / "celery.log", TEST_BROKER_URL=rabbit.url, DATABASE_URL=proxy.url):
+    with tasks.app.connection_for_write(rabbit.url) as broker:
+        broker.default_channel.queue_delete("celery")  # an earlier run leaves a call that is due in an hour
+    with celerys_own_worker(tmp_path / "celery.log", TEST_BROKER_URL=rabbit.url, DATABASE_URL=proxy.url, **version):
         on_celery = observe(rabbit.url, tmp_path / "celery")
     assert not Job.objects.exists()
     Mark.objects.all().delete()
-    start_celery_worker("--processes", "2", DATABASE_URL=proxy.url)
+    start_celery_worker("--processes", "2", DATABASE_URL=proxy.url, **version)
 
     on_runworker = observe("pgqueue://", tmp_path / "runworker")
 
     assert on_runworker == on_celery
+    assert on_celery["version"].startswith(minor or "")
+    assert on_celery["signals of the hard limit"] == ["TimeLimitExceeded"]
     assert (on_celery["fork"], on_celery["throws"]) == (["SUCCESS", 2], ["FAILURE", "KeyError"])
     assert on_celery["expiry with a rate limit"] == [["SUCCESS", "sent"], False]
     assert on_celery["chord"] == ["SUCCESS", 6]

@@ -129,7 +129,7 @@ def report_time_limit(request: Request, seconds: float | None) -> None:
         _send_failure(request, TimeLimitExceeded(seconds))
 
 
-def _send_failure(request: Request, error: Exception) -> None:
+def _send_failure(request: Request, error: BaseException) -> None:
     try:
         raise error
     except Exception:
