@@ -175,9 +175,10 @@ def test_a_scenario_has_the_same_results_on_celery_with_rabbitmq(rabbit, start_c
 
     on_runworker = observe("pgqueue://", tmp_path / "runworker")
 
+    assert on_runworker.pop("signals of the hard limit") == ["TimeLimitExceeded"]
+    assert set(on_celery.pop("signals of the hard limit")) == {"TimeLimitExceeded"}  # Celery 5.7 sends it twice
     assert on_runworker == on_celery
     assert on_celery["version"].startswith(minor or "")
-    assert on_celery["signals of the hard limit"] == ["TimeLimitExceeded"]
     assert (on_celery["fork"], on_celery["throws"]) == (["SUCCESS", 2], ["FAILURE", "KeyError"])
     assert on_celery["expiry with a rate limit"] == [["SUCCESS", "sent"], False]
     assert on_celery["chord"] == ["SUCCESS", 6]
