@@ -309,11 +309,11 @@ def break_control_loop():
 @task(max_attempts=1)
 def break_slots_once(note, step):
     """Simulate a bug that makes *step* raise after a job, only in the first process that runs this task."""
-    from django_pgqueue.worker.slots import slots
+    from django_pgqueue.worker.slots import resources, slots
 
     leave_mark.func(note)
     if Mark.objects.filter(note=note).count() == 1:
-        setattr(slots if hasattr(slots, step) else slots.ClaimTable, step, None)
+        setattr({"reset_connections": resources, "finish": slots.ClaimTable}[step], step, None)
 
 
 shared = queue.Queue()  # Shared by all tasks in a process, like a client pool, a cache or a log handler.

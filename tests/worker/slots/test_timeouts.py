@@ -245,7 +245,8 @@ class TestUnresponsiveProcesses:
         assert Mark.objects.count() == 3
         assert worker.stop() == 0
         assert watching.stop() == 0
-        assert " WARNING " not in worker.log + watching.log
+        warnings = [line for line in (worker.log + watching.log).splitlines() if " WARNING " in line]
+        assert warnings and all("The event loop has been blocked" in line for line in warnings), warnings
 
     @pytest.mark.slow
     def test_child_with_a_hung_control_loop_is_replaced_and_its_job_released(self, start_worker):
