@@ -14,7 +14,7 @@ import concurrent.futures
 import logging
 import time
 from collections.abc import Awaitable, Callable, Generator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from functools import cache, partial
 from inspect import iscoroutine, iscoroutinefunction
@@ -265,6 +265,7 @@ class RunningAttempt:
     _returned: Any = _NOT_CALLED
     _error: BaseException | None = None
     _committed: Succeeded | None = None  # by an atomic task
+    _quotas: set[str] = field(default_factory=set)
 
     @property
     def result(self) -> JobResult:
@@ -362,7 +363,7 @@ class RunningAttempt:
 
     def _current(self) -> CurrentAttempt:
         job = self.job
-        return CurrentAttempt(job.claim, self.executor.database, job.task_path, job.attempts)
+        return CurrentAttempt(job.claim, self.executor.database, job.task_path, job.attempts, job.snoozes, self._quotas)
 
     def _succeed(self, returned: Any) -> Succeeded:
         self.executor.check_transactions()
@@ -484,8 +485,8 @@ def _interruption_behind(error: BaseException, reason: type[Interruption] | None
     members = [each for each in group_members(error) if not isinstance(each, DECISIONS)]
     if not members:  # A task may catch the interruption and choose its own outcome.
         return None
-    if reason is None and isinstance(error, Interruption):
-        reason = type(error)  # An atomic task raises ClaimLost without having been interrupted.
+    if reason is None:  # Atomic tasks, `once` and `Quota` raise one without having been interrupted.
+        reason = next((type(each) for each in members if isinstance(each, Interruption)), None)
     # The interruption may be deeper in the chain, such as when a rollback fails after a cancelled statement.
     links = (link for each in (error, *members) for link in exception_chain(each))
     return reason if any(isinstance(link, _INTERRUPTION_ERRORS) for link in links) else None

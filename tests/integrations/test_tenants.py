@@ -44,6 +44,7 @@ def test_task_runs_in_tenant_schema_and_does_not_leak_it(max_age, tmp_path):
         "blue": [[f"blue {kind}" for kind in kinds], 14],
         "green": [[f"green {kind}" for kind in kinds], 14],
         "no tenant": ["public", "public"],
+        "quotas": ["orders"],  # shared by the tenants
     }
 
 

@@ -184,6 +184,7 @@ class Child:
         """Stop claiming, release unstarted jobs, and exit within *grace* seconds."""
         self._stop_by = min(self._stop_by, clock.now() + grace)
         self.loop.is_stopping = True
+        self._slots.announce_stop(self._stop_by)
         self.loop.wakeup.wake()
 
     def obey(self, command: protocol.Command) -> None:

@@ -58,6 +58,7 @@ class Resources:
     code: SyncCall | AsyncCall | None = None
     sync_calls: SyncCalls | None = None  # Where ``sync_to_async()`` runs.
     has_leftovers = False
+    stop_by = inf  # The monotonic end of the grace period, once the child is stopping.
     _is_over = False
     _interruption: tuple[SyncCall | AsyncCall, type[Interruption], float] | None = None  # The last, with its time.
     _programs: Programs | None = None

@@ -101,6 +101,7 @@ class Slots:
     _free_count: int = 0
     _free: Idle[Environment] = field(default_factory=Idle)  # A slot is the environment of its async tasks.
     _lock: threading.Lock = field(default_factory=threading.Lock)  # No slot is free while a job is waiting.
+    _stop_by: float = inf
     _main_slot_stopped: threading.Event = field(default_factory=threading.Event)
 
     def __post_init__(self) -> None:
@@ -168,6 +169,13 @@ class Slots:
         with self._lock:
             surplus = self._free.take_surplus()
         return len(surplus) + self._threads.shrink()
+
+    def announce_stop(self, at: float) -> None:
+        """Tell the attempts that they will be interrupted at the monotonic time *at*. Safe to call from any thread."""
+        self._stop_by = at
+        for job in self.running():
+            if job.resources is not None:
+                job.resources.stop_by = at
 
     def stop(self) -> None:
         """Stop the threads. All jobs must have finished."""
@@ -280,6 +288,7 @@ class Slots:
         if job.lost_reason is not None or job.is_withdrawn:
             return FinishedAttempt(job.row, Released(job.claim), None, None, 0.0)
         job.resources = resources = JobBorrower(job, self._postpone, self._threads)
+        resources.stop_by = self._stop_by
         borrower.set(resources)
         SyncToAsync.thread_sensitive_context.set(self._router.context)
         try:

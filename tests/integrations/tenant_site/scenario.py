@@ -13,7 +13,7 @@ from django_tenants.utils import schema_context  # noqa: E402
 from shop.models import Order  # noqa: E402
 from shop.tasks import leave_schema, note_order, note_order_async, note_order_atomically, report_schema  # noqa: E402
 
-from django_pgqueue.models import Job  # noqa: E402
+from django_pgqueue.models import Job, QuotaState  # noqa: E402
 
 TENANTS = ("blue", "green")
 
@@ -37,4 +37,4 @@ for name in TENANTS:
     with schema_context(name):
         seen[name] = [sorted(Order.objects.values_list("note", flat=True)), Job.objects.filter(status="done").count()]
 schema_result.refresh()
-print(json.dumps({**seen, "no tenant": schema_result.return_value}))
+print(json.dumps({**seen, "no tenant": schema_result.return_value, "quotas": list(map(str, QuotaState.objects.all()))}))

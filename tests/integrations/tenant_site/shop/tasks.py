@@ -1,17 +1,19 @@
 from django.db import connection
 
-from django_pgqueue import task
+from django_pgqueue import Quota, task
 
 from .models import Order
 
 
 @task
 def note_order(note):
+    Quota("orders", "5/s").acquire()
     Order.objects.create(note=note)
 
 
 @task
 async def note_order_async(note):
+    await Quota("orders", "5/s").aacquire()
     await Order.objects.acreate(note=note)
     await note_order.aenqueue(f"{note} follow-up")
 
@@ -19,6 +21,7 @@ async def note_order_async(note):
 @task(atomic=True, takes_context=True, max_attempts=2, backoff=0)
 def note_order_atomically(context, note):
     """Fail once after writing, which must be rolled back."""
+    Quota("orders", "5/s").acquire()
     Order.objects.create(note=note)
     if not context.metadata.get("has_failed"):
         context.metadata["has_failed"] = True
