@@ -62,7 +62,10 @@ class ParallelCalls:
             del self._shares[owner]
 
     def _run(self, owner: Borrower | None, future: Future[Any], function: Callable[[], Any]) -> FollowUp:
-        return partial(call_each, partial(self._end, owner), call_for(future, function))
+        try:
+            return partial(call_each, partial(self._end, owner), call_for(future, function))
+        finally:
+            del future  # The traceback of an error keeps this frame.
 
     def _end(self, owner: Borrower | None) -> None:
         with self._lock:

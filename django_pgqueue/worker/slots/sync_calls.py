@@ -210,7 +210,10 @@ class SyncCalls:
             if follow_up is not None:
                 follow_up()
             del follow_up  # Free the result before blocking on the queue.
-        return partial(call_each, turn.end if turn else None, follow_up)
+        try:
+            return partial(call_each, turn.end if turn else None, follow_up)
+        finally:
+            del follow_up  # It may refer to an error, whose traceback keeps this frame.
 
     def _call(self, future: Future[Any], function: Callable[[], Any], releases: bool) -> FollowUp | None:
         if releases and self._release is None:

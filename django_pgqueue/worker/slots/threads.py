@@ -185,6 +185,8 @@ class ThreadPool:
         except BaseException:
             self._on_error()
             return None
+        finally:
+            del function  # It refers to a future, whose error keeps this frame through its traceback.
 
 
 class Turns:

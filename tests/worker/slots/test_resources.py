@@ -17,6 +17,7 @@ from django.core.cache import caches
 from django.db import connection, transaction
 from django.utils import translation
 
+from django_pgqueue.core.errors import clear_frames
 from django_pgqueue.core.outcomes import Released, Succeeded
 from django_pgqueue.exceptions import TaskTimeout, TransactionLeftOpen
 from django_pgqueue.execution import finalizers
@@ -118,6 +119,27 @@ def test_to_thread_has_the_language_of_the_job_but_not_its_cache_client(make_slo
         return language == "fr" and client is not caches["default"]
 
     assert ended(submit(make_slots(1), work, tasks.act_async)).outcome.result == "true"
+
+
+@pytest.mark.parametrize("route", [asyncio.to_thread, lambda *call: sync_to_async(call[0])(*call[1:])])
+def test_the_arguments_of_a_failed_call_are_freed_without_a_collection(make_slots, request, route):
+    arguments = weakref.WeakSet()
+
+    def fail(argument):
+        arguments.add(argument)
+        raise LookupError
+
+    async def work():
+        await route(fail, threading.Event())
+
+    request.addfinalizer(gc.enable)
+    gc.disable()
+    job = submit(make_slots(1), work, tasks.act_async)
+    assert isinstance(ended(job).error, LookupError)
+    clear_frames(job.attempted.error)  # As a child does once it has reported the failure.
+    job.attempted = None
+
+    wait_until(lambda: not arguments, "the argument to be freed")
 
 
 @pytest.mark.usefixtures("either_driver")
