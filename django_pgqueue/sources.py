@@ -21,7 +21,8 @@ from functools import partial
 from typing import Any, TypeVar
 
 import psycopg
-from asgiref.sync import AsyncToSync, SyncToAsync, _restore_context
+from asgiref import sync
+from asgiref.sync import AsyncToSync, SyncToAsync
 from django.db import connections
 
 from .backend import PgQueueBackend
@@ -230,7 +231,7 @@ def _call_from_event_loop(function: Callable[[], T], *, needs_state: bool) -> T:
 
     def call() -> T:
         has_started.set()
-        _restore_context(variables)  # unlike Context.run(), this also passes on the language and the time zone
+        sync._restore_context(variables)  # unlike Context.run(), this also passes on the language and the time zone
         borrower.set(None)  # the tasks that could release a connection can't run while the loop is blocked
         with borrowing_connections():
             return function()

@@ -72,7 +72,7 @@ _poolers: set[Address] = set()  # Remembered, to save each job the query that de
 _expired_at = 0.0  # Sessions opened before this monotonic time are not reused.
 _reconnected_at = 0.0
 _limit = ConnectionLimit(None, lambda address: 0)
-_django_close = DatabaseWrapper._close  # type: ignore[attr-defined]
+_django_close: Any = getattr(DatabaseWrapper, "_close", None)  # A worker refuses to start without it.
 
 
 def install(max_connections: int | None = None, *, reuse: bool = True) -> None:

@@ -14,7 +14,7 @@ from contextvars import Context, ContextVar, copy_context
 from functools import partial
 from typing import Any, TypeVar
 
-from asgiref.sync import _restore_context
+from asgiref import sync
 from django.core.cache import BaseCache, caches
 
 from django_pgqueue.compat import task_backends
@@ -38,7 +38,7 @@ def remember() -> None:
 
 def restore() -> None:
     """Give the calling thread the remembered state."""
-    _restore_context(_state)  # unlike Context.run(), this also makes asgiref's Local visible to another thread
+    sync._restore_context(_state)  # unlike Context.run(), this makes asgiref's Local visible to another thread
     _copy_decimal_context()
 
 
@@ -59,7 +59,7 @@ def prepare_thread() -> list[tuple[Any, str, Any]]:
     clients = []
     own = copy_context()  # such as the scope that Sentry gives each thread
     restore()
-    _restore_context(own)
+    sync._restore_context(own)
     for handler in HANDLERS:
         for alias in handler:
             with suppress(Exception):  # a job that uses it gets the error
@@ -93,7 +93,7 @@ def error_tracker_scope() -> AbstractContextManager[Any] | None:
 
 def move_here(context: Context) -> None:
     """Prepare *context*, which another thread has used, for this one. asgiref hides a Local from other threads."""
-    context.run(_restore_context, context)
+    context.run(sync._restore_context, context)
 
 
 def context_of(call: partial[Any]) -> Context | None:

@@ -16,7 +16,7 @@ from django_pgqueue.core.parsing import MEGABYTE, parse_duration, parse_integer,
 from django_pgqueue.core.queues import Queues
 from django_pgqueue.db.connection import disable_django_pools
 from django_pgqueue.db.scan import waiting_queues
-from django_pgqueue.worker import launch
+from django_pgqueue.worker import launch, private_names
 from django_pgqueue.worker.config import MAX_CONCURRENCY, WorkerConfig
 from django_pgqueue.worker.logs import configure_logging
 from django_pgqueue.worker.supervisor.os_signals import ShutdownSignals
@@ -189,6 +189,8 @@ class Command(BaseCommand):
         return super().execute(*args, **options)
 
     def handle(self, *args: Any, **options: Any) -> None:
+        if message := private_names.incompatibility():
+            raise CommandError(message)
         config = _worker_config(options)
         if _is_running_tests():
             _run_in_this_process(config)

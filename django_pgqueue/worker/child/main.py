@@ -27,7 +27,7 @@ from django_pgqueue.core.outcomes import ErrorRecord
 from django_pgqueue.core.queues import worker_name_from_owner
 from django_pgqueue.execution import startup
 from django_pgqueue.signals import worker_process_started
-from django_pgqueue.worker import launch
+from django_pgqueue.worker import launch, private_names
 from django_pgqueue.worker.config import WorkerConfig
 from django_pgqueue.worker.ipc.claim_table import ClaimTable
 from django_pgqueue.worker.ipc.protocol import STARTED, STOP_SIGNALS, StartMessage
@@ -114,6 +114,8 @@ def _serve(commands: TextIO, handover: Handover | None) -> int:
         min(SWITCH_INTERVAL_SECONDS * max(config.concurrency / SWITCH_INTERVAL_SLOTS, 1), sys.getswitchinterval())
     )
     set_up_project(config, start.python_path, relaunch, handover)
+    if message := private_names.incompatibility():  # A package may have been upgraded under a running worker.
+        raise ImportError(message)
     startup.remember()
     schedule_sync = ScheduleSync(config, worker_name_from_owner(start.owner))
     explain_breakpoints(config.backend)

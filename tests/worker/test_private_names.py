@@ -1,0 +1,69 @@
+"""A package that has lost a private name stops workers with a clear message, and nothing else."""
+
+import os
+import subprocess
+import sys
+from importlib.metadata import version
+
+import psycopg
+import pytest
+from asgiref import sync
+from django.core.management import CommandError, call_command
+from django.db.backends.base.base import BaseDatabaseWrapper
+
+from django_pgqueue.worker import private_names
+from tests.support.app import tasks
+from tests.support.documents import ROOT
+from tests.support.helpers import row
+
+
+def test_the_installed_packages_have_all_names():
+    assert private_names.incompatibility() is None
+
+
+@pytest.mark.django_db
+@pytest.mark.parametrize(
+    ("package", "owner", "name"),
+    [
+        ("asgiref", sync, "_restore_context"),
+        ("asgiref", sync.SyncToAsync, "threadlocal"),
+        ("Django", BaseDatabaseWrapper, "copy"),
+        ("psycopg", psycopg.errors, "error_from_result"),
+    ],
+)
+def test_a_worker_refuses_to_start_and_touches_no_job(monkeypatch, package, owner, name):
+    job = tasks.add.enqueue(1, 2)
+
+    with monkeypatch.context() as patch, pytest.raises(CommandError) as refusal:
+        patch.delattr(owner, name)
+        call_command("runworker", "--burst")
+
+    assert refusal.match(f"with {package} {version(package)}: .*'{name}'.*earlier version of {package}")
+    assert row(int(job.id), "status", "claim_version") == ("pending", 0)
+
+
+WITHOUT_NAMES = """
+import asgiref.sync, django
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.backends.postgresql.base import DatabaseWrapper
+del asgiref.sync._restore_context, asgiref.sync.SyncToAsync.threadlocal, BaseDatabaseWrapper._close
+if "_close" in vars(DatabaseWrapper):
+    del DatabaseWrapper._close
+django.setup()
+import django_pgqueue.admin, django_pgqueue.quotas, django_pgqueue.sources, django_pgqueue.views
+print("started")
+from django.core.management import execute_from_command_line
+execute_from_command_line(["manage.py", "runworker", "--skip-checks"])
+"""
+
+
+@pytest.mark.system
+def test_a_project_starts_without_the_names():
+    environment = os.environ | {"DJANGO_SETTINGS_MODULE": "tests.settings", "DATABASE_URL": "postgres:///unused"}
+
+    ran = subprocess.run(
+        [sys.executable, "-c", WITHOUT_NAMES], cwd=ROOT, env=environment, capture_output=True, text=True, timeout=90
+    )
+
+    assert (ran.returncode, ran.stdout) == (1, "started\n"), ran.stderr
+    assert "can't run jobs with asgiref" in ran.stderr and "Traceback" not in ran.stderr
