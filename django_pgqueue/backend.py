@@ -25,6 +25,7 @@ from .compat import (
     Task,
     TaskResult,
     TaskResultDoesNotExist,
+    alters_data,
     loadable_backends,
     should_send,
     task_backends,
@@ -135,6 +136,7 @@ class PgQueueBackend(BaseTaskBackend):
                 f"A task's path may have at most {MAX_TASK_PATH_LENGTH} characters: {task.module_path:.80}…"
             )
 
+    @alters_data
     def enqueue(self, task: Task, args: Sequence[Any], kwargs: dict[str, Any]) -> JobResult:
         """See `Task.enqueue`. Send ``task_enqueued`` if a job was created."""
         self._check(task)
@@ -153,6 +155,7 @@ class PgQueueBackend(BaseTaskBackend):
             task_enqueued.send(type(self), task_result=result)
         return result
 
+    @alters_data
     def enqueue_many(self, task: Task, calls: Iterable[Any], job_keys: Iterable[str | None] | None = None) -> list[int]:
         """See `Task.enqueue_many`."""
         self._check(task)
@@ -268,6 +271,7 @@ class PgQueueBackend(BaseTaskBackend):
             raise TaskResultDoesNotExist(str(job_id)) from None
         return results.from_rows(self.database, [job], created=created)[0]
 
+    @alters_data
     def cancel(self, result: JobResult, by: str) -> bool:
         """See `JobResult.cancel`."""
         return bool(self.jobs.change_one(actions.CANCEL, int(result.id), by))

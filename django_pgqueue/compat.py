@@ -1,14 +1,14 @@
 """
 Import Django's Tasks framework: ``django.tasks`` on Django 6.0 and later, the ``django-tasks`` backport on 5.2.
 
-No other module of the package imports either one directly.
+No other module of the package imports either one directly. This one also has small additions to Django.
 """
 
 import logging
 from collections.abc import Callable, Iterator
 from importlib import import_module
 from importlib.util import find_spec
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from django.dispatch import Signal
 from django.utils.log import RequireDebugTrue
@@ -67,6 +67,7 @@ __all__ = [
     "TaskResultDoesNotExist",
     "TaskResultMismatch",
     "TaskResultStatus",
+    "alters_data",
     "call_in_handler",
     "has_sync_receivers",
     "load_framework",
@@ -151,3 +152,12 @@ def loadable_backends() -> Iterator[BaseTaskBackend]:
         except Exception:  # its module or its constructor may raise anything
             continue
         yield backend
+
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+
+def alters_data(method: F) -> F:
+    """Keep templates, which call any method that they name, from calling *method*. Django has no decorator for this."""
+    method.alters_data = True  # type: ignore[attr-defined]
+    return method

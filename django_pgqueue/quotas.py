@@ -22,6 +22,7 @@ from typing import Any, TypeVar
 from asgiref.sync import SyncToAsync, sync_to_async
 from django.db import connections
 
+from .compat import alters_data
 from .core import clock
 from .core.backoff import seconds_until
 from .core.conf import MAX_JOB_KEY_LENGTH, is_job_key
@@ -60,7 +61,8 @@ class Quota:
     def __init__(self, name: str, rate: str, *, burst: int = 1, max_wait: Duration | None = 60) -> None:
         if not is_job_key(name):
             raise ValueError(
-                f"A quota's name must be a string of 1 to {MAX_JOB_KEY_LENGTH} characters, not {short_repr(name)}."
+                f"A quota's name must be a string of 1 to {MAX_JOB_KEY_LENGTH} characters that PostgreSQL can store, "
+                f"not {short_repr(name)}."
             )
         units, period = parse_rate(rate, "A quota's rate")
         if units > MAX_UNITS or not 0.001 <= period <= MAX_SECONDS:
@@ -74,6 +76,7 @@ class Quota:
     def __repr__(self) -> str:
         return f"Quota({self.name!r}, {self.rate!r})"
 
+    @alters_data
     def acquire(self, cost: float | Decimal = 1) -> None:
         """
         Reserve *cost* units, and wait for their turn. The reservation commits at once and is never refunded.
@@ -88,6 +91,7 @@ class Quota:
                 for nap in acquisition.naps(seconds, THREAD_NAP_SECONDS):
                     time.sleep(nap)
 
+    @alters_data
     async def aacquire(self, cost: float | Decimal = 1) -> None:
         """See acquire()."""
         acquisition = _Acquisition(self._limit, cost, self.max_wait)
@@ -96,6 +100,7 @@ class Quota:
                 for nap in acquisition.naps(seconds, COROUTINE_NAP_SECONDS):
                     await asyncio.sleep(nap)
 
+    @alters_data
     def pause(self, duration: Duration | datetime | bytes | None, *, default: Duration = 10) -> None:
         """
         Let no call start for *duration*, including those that are waiting. This commits at once.
@@ -107,22 +112,20 @@ class Quota:
         _write(partial(quotas.pause, _run, self._limit, seconds))
         logger.info("The quota %r is paused for %.1f s.", self.name, seconds)
 
+    @alters_data
     async def apause(self, duration: Duration | datetime | bytes | None, *, default: Duration = 10) -> None:
         """See pause()."""
         await _in_thread(partial(self.pause, duration, default=default))
 
+    @alters_data
     def resume(self) -> None:
         """End the pause for new calls. Those that are waiting for its end, and snoozed jobs, keep their times."""
         _write(partial(quotas.resume, _run, self.name))
 
+    @alters_data
     async def aresume(self) -> None:
         """See resume()."""
         await _in_thread(self.resume)
-
-    # Django's templates call no method that has this attribute.
-    for _method in (acquire, aacquire, pause, apause, resume, aresume):
-        _method.alters_data = True  # type: ignore[union-attr]
-    del _method
 
 
 class _Acquisition:

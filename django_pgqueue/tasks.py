@@ -31,7 +31,7 @@ from typing import (
 from asgiref.sync import sync_to_async
 
 from . import registry
-from .compat import BaseTaskBackend, InvalidTask, TaskContext, task_backends
+from .compat import BaseTaskBackend, InvalidTask, TaskContext, alters_data, task_backends
 from .compat import Task as DjangoTask
 from .core import django_backends, hints, serialization, task_options
 from .core.backoff import Backoff
@@ -127,6 +127,7 @@ class Task(TaskOptions, DjangoTask, Generic[P, R]):
                 f"{type(self).__name__!r} object has no attribute {name!r}.{hint}", name=name, obj=self
             )
 
+    @alters_data
     def enqueue(self, *args: P.args, **kwargs: P.kwargs) -> "JobResult[R]":
         """
         Insert a job that calls the task with these arguments, in the current transaction, and return its result.
@@ -144,6 +145,7 @@ class Task(TaskOptions, DjangoTask, Generic[P, R]):
             return django_backends.enqueue_in_memory(backend, self, call)
         return DjangoTask.enqueue(django_backends.with_run_after(self), *args, **kwargs)  # type: ignore[return-value]
 
+    @alters_data
     async def aenqueue(self, *args: P.args, **kwargs: P.kwargs) -> "JobResult[R]":
         """See enqueue()."""
         backend: Any = self.get_backend()
@@ -154,6 +156,7 @@ class Task(TaskOptions, DjangoTask, Generic[P, R]):
             return await sync_to_async(django_backends.enqueue_in_memory)(backend, self, call)
         return await DjangoTask.aenqueue(django_backends.with_run_after(self), *args, **kwargs)  # type: ignore[return-value]
 
+    @alters_data
     def enqueue_many(
         self, calls: Iterable[Sequence[Any] | dict[str, Any]], *, job_keys: Iterable[str | None] | None = None
     ) -> list[int]:
@@ -177,6 +180,7 @@ class Task(TaskOptions, DjangoTask, Generic[P, R]):
         normalized = serialization.map_calls(partial(django_backends.normalize, backend, self), calls)
         return [django_backends.enqueue_in_memory(backend, self, call).id for call in normalized]
 
+    @alters_data
     async def aenqueue_many(
         self, calls: Iterable[Sequence[Any] | dict[str, Any]], *, job_keys: Iterable[str | None] | None = None
     ) -> list[int]:
@@ -195,6 +199,7 @@ class Task(TaskOptions, DjangoTask, Generic[P, R]):
     @overload
     def call(self, context: TaskContext, /, *args: P.args, **kwargs: P.kwargs) -> R: ...
 
+    @alters_data
     def call(self, *args: Any, **kwargs: Any) -> Any:  # type: ignore[misc]  # mypy can't match P.args
         """Call the function now, without a job. If the task takes a context, pass it first."""
         return super().call(*self._wrap_context(args), **kwargs)
@@ -205,6 +210,7 @@ class Task(TaskOptions, DjangoTask, Generic[P, R]):
     @overload
     async def acall(self, context: TaskContext, /, *args: P.args, **kwargs: P.kwargs) -> R: ...
 
+    @alters_data
     async def acall(self, *args: Any, **kwargs: Any) -> Any:  # type: ignore[misc]
         return await super().acall(*self._wrap_context(args), **kwargs)
 

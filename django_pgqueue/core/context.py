@@ -10,7 +10,7 @@ from typing import Any, Protocol, TypedDict, Unpack
 
 from asgiref.sync import sync_to_async
 
-from django_pgqueue.compat import TaskContext, TaskResult
+from django_pgqueue.compat import TaskContext, TaskResult, alters_data
 
 from . import serialization
 from .errors import storable_text
@@ -101,6 +101,7 @@ class Context(TaskContext):  # type: ignore[misc]  # the stubs omit frozen=True
             raise NotImplementedError("Without a PgQueueBackend, the results of dependencies can't be read by id.")
         return results
 
+    @alters_data
     def progress(self, done: float | Decimal, total: float | Decimal | None = None, message: str = "") -> None:
         """Report how far the task has come. This never blocks: the latest value is written about once a second."""
         text = storable_text(str(message)[:MAX_PROGRESS_MESSAGE_CHARS]) if message else ""
@@ -108,6 +109,7 @@ class Context(TaskContext):  # type: ignore[misc]  # the stubs omit frozen=True
         if self._attempt is not None:
             self._attempt.report_progress(progress)
 
+    @alters_data
     def save_metadata(self) -> None:
         """
         Store *metadata* in the job, so that a later attempt can resume from it. See also `update_job`.
@@ -119,10 +121,12 @@ class Context(TaskContext):  # type: ignore[misc]  # the stubs omit frozen=True
         else:
             self.update_job(metadata=self.metadata)
 
+    @alters_data
     async def asave_metadata(self) -> None:
         """See save_metadata()."""
         await sync_to_async(self.save_metadata)()
 
+    @alters_data
     def update_job(self, **changes: Unpack[JobChanges]) -> None:
         """
         Change the job that is running. The change commits at once, even if the task has a transaction open.

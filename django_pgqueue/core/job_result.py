@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Generic, NamedTuple, Self, Type
 from asgiref.sync import sync_to_async
 from django.utils.translation import gettext
 
-from django_pgqueue.compat import TASK_REFRESH_ATTRS, TaskResult, TaskResultDoesNotExist
+from django_pgqueue.compat import TASK_REFRESH_ATTRS, TaskResult, TaskResultDoesNotExist, alters_data
 
 from .formatting import format_count
 from .parsing import Duration, parse_duration
@@ -97,6 +97,7 @@ class JobResult(TaskResult, Generic[R]):  # type: ignore[misc]  # the stubs omit
         """See refresh()."""
         await sync_to_async(self.refresh)()
 
+    @alters_data
     def cancel(self, *, by: str = "") -> bool:
         """
         Cancel the job like ``Job.cancel()``, and refresh this result.
@@ -107,6 +108,7 @@ class JobResult(TaskResult, Generic[R]):  # type: ignore[misc]  # the stubs omit
             self.refresh()
         return was_cancelled
 
+    @alters_data
     async def acancel(self, *, by: str = "") -> bool:
         """See cancel()."""
         return await sync_to_async(self.cancel)(by=by)

@@ -12,6 +12,7 @@ the previous release keep running during a deployment, so a new column must be n
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, ClassVar, Self
 
+from django.core.checks import CheckMessage
 from django.core.validators import MinValueValidator
 from django.db import connections, models, transaction
 from django.db.models import F, Q, Value
@@ -19,6 +20,7 @@ from django.db.models.functions import Coalesce
 from django.utils.translation import gettext_lazy as _
 
 from django_pgqueue import registry
+from django_pgqueue.compat import alters_data
 from django_pgqueue.core.conf import (
     MAX_GROUP_NAME_LENGTH,
     MAX_JOB_KEY_LENGTH,
@@ -234,6 +236,11 @@ class Job(models.Model):
     def __str__(self) -> str:
         return self.title(self.pk, self.task_path)
 
+    @classmethod
+    def check(cls, **kwargs: Any) -> list[CheckMessage]:
+        """Omit the warning that another database lacks covering indexes. Only PostgreSQL runs jobs."""
+        return [message for message in super().check(**kwargs) if message.id != "models.W040"]
+
     @staticmethod
     def title(job_id: int, task_path: str) -> str:
         """Return a short label for a job: its function's name and its id."""
@@ -261,27 +268,33 @@ class Job(models.Model):
         """The most recent actions on this job, oldest first."""
         return read_history(self.history)
 
+    @alters_data
     def hold(self, *, by: str = "") -> Changed:
         """Keep this pending or blocked job from running until `unhold`. See `requeue` for the result and exceptions."""
         return self._change(actions.HOLD, by)
 
+    @alters_data
     def start_anyway(self, *, by: str = "") -> Changed:
         """Let this blocked job run now, ignoring its order and limits. See `requeue` for the result and exceptions."""
         return self._change(actions.START_ANYWAY, by)
 
+    @alters_data
     def unhold(self, *, by: str = "") -> Changed:
         """Let this held job run when it is due. See `requeue` for the result and exceptions."""
         return self._change(actions.UNHOLD, by)
 
+    @alters_data
     def run_now(self, *, by: str = "") -> Changed:
         """Make this scheduled or retrying job due now. See `JobQuerySet.run_now`, and `requeue` for the result."""
         return self._change(actions.RUN_NOW, by)
 
+    @alters_data
     def move(self, *, queue_name: str | None = None, priority: int | None = None, by: str = "") -> Changed:
         """Change this waiting job's queue or priority. See `JobQuerySet.move`, and `requeue` for the result."""
         job = type(self).objects.using(database_of(self)).filter(pk=self.pk)
         return self._change(job._move_action(queue_name, priority), by)
 
+    @alters_data
     def cancel(self, *, by: str = "") -> Changed:
         """
         Cancel this job, and interrupt its task if it is running.
@@ -290,6 +303,7 @@ class Job(models.Model):
         """
         return self._change(actions.CANCEL, by)
 
+    @alters_data
     def requeue(self, *, by: str = "") -> Changed:
         """
         Reset the attempts of this failed or cancelled job and make it available now::
@@ -306,6 +320,7 @@ class Job(models.Model):
         """
         return self._change(actions.REQUEUE, by)
 
+    @alters_data
     def edit_and_requeue(
         self,
         changes: Mapping[str, Any] | None = None,
@@ -328,6 +343,7 @@ class Job(models.Model):
         """
         return self._change(editor_for(changes, args, kwargs).action, by)
 
+    @alters_data
     def run_again(self, *, by: str = "") -> Self | None:
         """
         Enqueue a copy of this job and return it, or return ``None`` if this job isn't done.
@@ -341,6 +357,7 @@ class Job(models.Model):
                 return None
             return jobs.get(pk=jobs.values_list("history", flat=True).get(pk=self.pk)[-1]["details"]["job"])
 
+    @alters_data
     def discard(self, *, by: str = "") -> Changed:
         """Delete this dead letter. Raises ``IntegrityError`` if another table references it. See also `requeue`."""
         return self._change(actions.DISCARD, by)

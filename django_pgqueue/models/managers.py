@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 from django.db import connections, models, transaction
 from django.db.utils import IntegrityError, OperationalError
 
+from django_pgqueue.compat import alters_data
 from django_pgqueue.core.conf import Notify
 from django_pgqueue.core.keys import Keys
 from django_pgqueue.core.lazy import LazyModule
@@ -69,6 +70,7 @@ class JobManager(_JobManagerBase[M]):
     router's database for writes.
     """
 
+    @alters_data
     def enqueue(self, job: enqueueing.NewJob, notify: Notify = "asleep") -> enqueueing.Inserted:
         """
         Insert *job* in the caller's transaction. `Task.enqueue` does this after validating the call.
@@ -78,6 +80,7 @@ class JobManager(_JobManagerBase[M]):
         """
         return enqueueing.insert_job(self._connection, job, notify)
 
+    @alters_data
     def enqueue_many(
         self,
         template: enqueueing.NewJob,
@@ -110,6 +113,7 @@ class JobManager(_JobManagerBase[M]):
                     return held
                 transaction.set_rollback(True, using=self._alias)  # to the savepoint, which releases all keys
 
+    @alters_data
     def claim(
         self, owner: str, limit: int = 1, *, queue_names: Sequence[str] | None = None, lease_seconds: Duration = 60
     ) -> list[claiming.ClaimedJob]:
@@ -148,6 +152,7 @@ class JobManager(_JobManagerBase[M]):
                 execute(connection, PLANNER_SETTINGS_SQL)
             yield connection
 
+    @alters_data
     def settle(self, outcomes: Sequence[Outcome]) -> FinalizeResult:
         """
         Finalize claims with their *outcomes*. An error leaves the caller's transaction usable.
@@ -162,6 +167,7 @@ class JobManager(_JobManagerBase[M]):
                 raise
             return finalize.finalize_isolating_errors(self._connection, outcomes, self._atomic)
 
+    @alters_data
     def renew(self, claims: Sequence[Claim], lease_seconds: Duration = 60) -> set[int]:
         """
         Extend the leases of *claims* to *lease_seconds* from now, by the database's clock.
@@ -170,10 +176,12 @@ class JobManager(_JobManagerBase[M]):
         """
         return leases.renew(self._connection, claims, _lease(lease_seconds))
 
+    @alters_data
     def release(self, claims: Sequence[Claim]) -> FinalizeResult:
         """Release *claims* whose tasks haven't started. The jobs become pending, and their attempts are refunded."""
         return self.settle([claim_outcomes.Released(claim) for claim in claims])
 
+    @alters_data
     def recover(self, limit: int = 500) -> list[leases.Recovered]:
         """
         Recover up to *limit* running jobs whose lease has expired, and return the id and new status of each.
@@ -202,6 +210,7 @@ class JobManager(_JobManagerBase[M]):
         """Return the queues that TASKS names for this database."""
         return {name for backend in our_backends() if backend.uses_database(self._alias) for name in backend.queues}
 
+    @alters_data
     def change_one(self, action: actions.Action, job_id: int, by: str = "") -> Changed:
         """
         Apply *action* to one job. The job is skipped if the action doesn't apply to it.

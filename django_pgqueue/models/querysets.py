@@ -10,7 +10,7 @@ from django.db.models import OuterRef, Subquery
 from django.db.utils import IntegrityError, OperationalError
 
 from django_pgqueue import registry
-from django_pgqueue.compat import Task
+from django_pgqueue.compat import Task, alters_data
 from django_pgqueue.core.conf import MAX_QUEUE_NAME_LENGTH, is_queue_name
 from django_pgqueue.core.edits import Edit
 from django_pgqueue.core.lazy import LazyModule
@@ -102,18 +102,22 @@ class JobQuerySet(QueueQuerySet[M]):
             [path] = found
         return self.filter(task_path=path)
 
+    @alters_data
     def hold(self, each_batch: EachBatch | None = None, *, by: str = "") -> Changed:
         """Hold the pending and blocked jobs, so that they don't run until `unhold`."""
         return self._change(actions.HOLD, each_batch, by)
 
+    @alters_data
     def start_anyway(self, each_batch: EachBatch | None = None, *, by: str = "") -> Changed:
         """Let the blocked jobs run now, regardless of their order, limit or dependencies."""
         return self._change(actions.START_ANYWAY, each_batch, by)
 
+    @alters_data
     def unhold(self, each_batch: EachBatch | None = None, *, by: str = "") -> Changed:
         """Let the held jobs run again when they are due."""
         return self._change(actions.UNHOLD, each_batch, by)
 
+    @alters_data
     def run_now(self, each_batch: EachBatch | None = None, *, by: str = "") -> Changed:
         """
         Make the pending and blocked jobs that are due later, such as scheduled jobs and retries, due now.
@@ -122,6 +126,7 @@ class JobQuerySet(QueueQuerySet[M]):
         """
         return self._change(actions.RUN_NOW, each_batch, by)
 
+    @alters_data
     def move(
         self,
         *,
@@ -138,6 +143,7 @@ class JobQuerySet(QueueQuerySet[M]):
         """
         return self._change(self._move_action(queue_name, priority), each_batch, by)
 
+    @alters_data
     def cancel(self, each_batch: EachBatch | None = None, *, by: str = "") -> Changed:
         """
         Cancel the jobs that haven't finished.
@@ -147,6 +153,7 @@ class JobQuerySet(QueueQuerySet[M]):
         """
         return self._change(actions.CANCEL, each_batch, by)
 
+    @alters_data
     def requeue(
         self,
         each_batch: EachBatch | None = None,
@@ -170,6 +177,7 @@ class JobQuerySet(QueueQuerySet[M]):
         limit = None if limit is None else parse_integer(limit, "limit", minimum=1)
         return self._requeue_gradually(limit, 0 if spread is None else parse_duration(spread, "spread"), each_batch, by)
 
+    @alters_data
     def edit_and_requeue(
         self,
         changes: Mapping[str, Any] | None = None,
@@ -194,6 +202,7 @@ class JobQuerySet(QueueQuerySet[M]):
         ]
         return self._change(editor.action, each_batch, by, self._left_out(keyed))
 
+    @alters_data
     def run_again(self, each_batch: EachBatch | None = None, *, by: str = "") -> Changed:
         """
         Enqueue a copy of each done job. *each_batch* gets the ids of the originals.
@@ -205,6 +214,7 @@ class JobQuerySet(QueueQuerySet[M]):
         jobs = jobs.filter(pk__lte=self._all().order_by("-pk").values_list("pk", flat=True).first() or 0)
         return jobs._change(actions.RUN_AGAIN, each_batch, by, jobs._superseded(actions.RUN_AGAIN))
 
+    @alters_data
     def discard(self, each_batch: EachBatch | None = None, *, by: str = "") -> Changed:
         """
         Delete the dead letters. *each_batch* is called before the rows are deleted.
@@ -213,6 +223,7 @@ class JobQuerySet(QueueQuerySet[M]):
         """
         return self._change(actions.DISCARD, each_batch, by)
 
+    @alters_data
     def prune(self, older_than: Duration, *, statuses: Collection[str] = (Status.DONE,)) -> int:
         """
         Delete the jobs that finished more than *older_than* ago, and return their number.

@@ -17,7 +17,7 @@ from django.utils import timezone
 from django.utils.translation import gettext_lazy as _
 
 from django_pgqueue import registry
-from django_pgqueue.compat import Task
+from django_pgqueue.compat import Task, alters_data
 from django_pgqueue.core.conf import MAX_QUEUE_NAME_LENGTH, MAX_TASK_PATH_LENGTH, shared_notify_mode
 from django_pgqueue.core.keys import Keys
 from django_pgqueue.core.lazy import LazyModule
@@ -182,10 +182,12 @@ class Schedule(models.Model):
         except ValueError:
             return []
 
+    @alters_data
     def switch(self, *, on: bool) -> None:
         """Enable or disable this schedule. Enabling it does not backfill missed runs."""
         self.write(is_enabled=on)
 
+    @alters_data
     def write(self, **values: Any) -> None:
         """Save only *values*, which preserves concurrent changes to other fields. Workers then replan the next run."""
         for name, value in values.items():
@@ -194,6 +196,7 @@ class Schedule(models.Model):
         self.save(using=database_of(self), update_fields=None if self._state.adding else [*values, "changed_at"])
         self.refresh_from_db(using=self._state.db, fields=["changed_at"])
 
+    @alters_data
     def run_now(self) -> Inserted:
         """
         Enqueue a job now, in addition to the scheduled runs.

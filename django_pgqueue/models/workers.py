@@ -8,6 +8,7 @@ from typing import Literal, NamedTuple, Self
 from django.db import OperationalError, connections, models, transaction
 from django.utils.translation import gettext_lazy as _
 
+from django_pgqueue.compat import alters_data
 from django_pgqueue.db.base import is_lock_conflict, sqlstate_of
 from django_pgqueue.db.batches import bounded_waits
 from django_pgqueue.db.workers import MAX_WAIT_SECONDS, SILENT_AFTER_SECONDS
@@ -65,10 +66,12 @@ class WorkerQuerySet(QueueQuerySet["Worker"]):
         """Add the time since each worker's last heartbeat, which `Worker.is_alive` and `Worker.state` read."""
         return self.annotate(silence=_SILENCE)
 
+    @alters_data
     def drain(self, each_batch: EachBatch | None = None) -> WorkersChanged:
         """Make the workers stop claiming jobs within a few seconds. Their running jobs finish."""
         return self._set_drained(True, each_batch)
 
+    @alters_data
     def resume(self, each_batch: EachBatch | None = None) -> WorkersChanged:
         """Let the drained workers claim jobs again."""
         return self._set_drained(False, each_batch)
@@ -185,6 +188,7 @@ class Worker(models.Model):
         """Whether the worker's release supports `drain`."""
         return self.is_claiming is not None
 
+    @alters_data
     def drain(self) -> bool:
         """
         Make the worker stop claiming jobs within a few seconds. Return ``False`` if it was already drained.
@@ -195,6 +199,7 @@ class Worker(models.Model):
         """
         return self._finish(self._row().drain())
 
+    @alters_data
     def resume(self) -> bool:
         """Let the worker claim jobs again. Return ``False`` if it wasn't drained. Raise like `drain`."""
         return self._finish(self._row().resume())

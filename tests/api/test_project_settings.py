@@ -65,7 +65,7 @@ LANGUAGE_CODE = "en"
 TASKS = {"default": TASKS["immediate"]}
 """
 ON_SQLITE = """
-import django, pytest
+import django, io, pytest
 django.setup()
 from django.contrib.auth.models import User
 from django.core.management import call_command
@@ -74,6 +74,7 @@ from django_pgqueue import consume_once, once
 from django_pgqueue.models import Job
 from django_pgqueue.problems import find_problems
 
+call_command("check", databases=["default"], fail_level="WARNING", stdout=io.StringIO())
 call_command("migrate", verbosity=0)
 client = Client()
 assert client.get("/admin/django_pgqueue/job/").status_code == 302
