@@ -21,12 +21,27 @@ from ..subcommands import (
     run,
     schedules,
     show,
+    staging,
     stats,
     workers,
 )
 from ..subcommands.base import Invocation
 
-SUBCOMMANDS = (listing, show, run, enqueue, actions, prune, stats, doctor, schedules, effects, paused_queues, workers)
+SUBCOMMANDS = (
+    listing,
+    show,
+    run,
+    enqueue,
+    actions,
+    prune,
+    staging,
+    stats,
+    doctor,
+    schedules,
+    effects,
+    paused_queues,
+    workers,
+)
 
 
 class Command(BaseCommand):

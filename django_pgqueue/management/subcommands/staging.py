@@ -1,0 +1,55 @@
+"""``pgqueue prepare-staging``: keep a copy of production from repeating production's work."""
+
+from typing import Any
+
+from django.core.management.base import CommandError
+from django.db import connections
+
+from django_pgqueue.db.actions import CANCEL
+from django_pgqueue.models import DeferredCall, Job, Schedule
+
+from .base import Invocation, add_dry_run, add_operator, add_subcommand
+
+
+def add_subcommands(subparsers: Any) -> None:
+    parser = add_subcommand(
+        subparsers,
+        "prepare-staging",
+        prepare_staging,
+        "cancel all unfinished jobs and disable all schedules in a copy of production",
+        "This includes other backends that use the same database.",
+    )
+    add_operator(parser)
+    add_dry_run(parser)
+    parser.add_argument("--noinput", "--no-input", action="store_true", help="don't ask for confirmation")
+
+
+def prepare_staging(command: Invocation) -> None:
+    alias = command.backend.database
+    jobs = Job.objects.using(alias).filter(status__in=CANCEL.from_statuses)
+    schedules = Schedule.objects.using(alias).filter(is_enabled=True)
+    cancelled, disabled = jobs.count() + DeferredCall.objects.using(alias).count(), schedules.count()
+    info = connections[alias].connection.info
+    name, place = info.dbname, f"the database {info.dbname!r} on {info.host}:{info.port}"
+    if not command.is_dry_run:
+        if not command.options["noinput"]:
+            command.note(f"This cancels {cancelled} job(s) and disables {disabled} schedule(s) in {place}.")
+            _confirm(command, name)
+        disabled = schedules.update(is_enabled=False)
+        # Cancelling a job turns its deferred call into a job, which the second pass cancels.
+        cancelled = sum(jobs.cancel(by=command.operator).changed for _ in range(2))
+    text = command.outcome(f"{cancelled} job(s) cancelled and {disabled} schedule(s) disabled in {place}.")
+    counts = {"cancelled": cancelled, "disabled": disabled}
+    command.print_rows([{"text": text, "database": name, **counts, **command.dry_run_json}])
+    if not command.is_dry_run and (left := jobs.count()):
+        raise CommandError(f"{left} job(s) are locked or new. Stop what is using the database, and run this again.")
+
+
+def _confirm(command: Invocation, name: str) -> None:
+    command.note("Type the name of the database to continue:")
+    try:
+        answer = input()
+    except EOFError:
+        answer = ""
+    if answer.strip() != name:
+        raise CommandError("Nothing was changed. To skip the confirmation, use --noinput.")

@@ -1,0 +1,88 @@
+"""``pgqueue prepare-staging``, and the other commands of the page on routine operations."""
+
+import json
+from contextlib import nullcontext
+from io import StringIO
+
+import pytest
+from django.core.management import CommandError, call_command
+from django.db import connection
+
+from django_pgqueue.models import DeferredCall, Job, Schedule
+from tests.support.app import tasks
+from tests.support.documents import DOCS, blocks
+from tests.support.helpers import claim_one, here, second_connection, sql
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+
+def prepare(*flags):
+    call_command("pgqueue", "prepare-staging", "--json", *flags, stdout=(out := StringIO()), stderr=StringIO())
+    [report] = json.loads(out.getvalue())
+    return report["database"], report["cancelled"], report["disabled"]
+
+
+def unfinished():
+    jobs, schedules = Job.objects.filter(finished_at=None), Schedule.objects.filter(is_enabled=True)
+    return jobs.count(), DeferredCall.objects.count(), schedules.count()
+
+
+@pytest.fixture
+def database():
+    """A running job with a deferred call, an ordered group, a dependent job, a held job and a schedule."""
+    keyed = tasks.add.using(job_key="k", if_exists="replace")
+    keyed.enqueue(1, 1)
+    claim_one()
+    keyed.enqueue(2, 2)
+    ordered = [tasks.add.using(order_key="o").enqueue(number, 0) for number in range(2)]
+    tasks.add.using(depends_on=ordered).enqueue(3, 3)
+    Job.objects.filter(pk=tasks.add.enqueue(4, 4).id).hold()
+    Schedule.for_task(tasks.add, "nightly", "0 3 * * *", args=[1, 2]).save()
+    return connection.settings_dict["NAME"]
+
+
+def test_it_leaves_nothing_to_run(database, monkeypatch):
+    monkeypatch.setattr("sys.stdin", StringIO(f"{database}\n"))
+
+    assert prepare("--dry-run") == (database, 6, 1)
+    assert unfinished() == (5, 1, 1)
+    assert prepare() == (database, 6, 1)
+    assert unfinished() == (0, 0, 0)
+
+
+@pytest.mark.parametrize("answer", ["", "yes\n"])
+def test_it_needs_the_name_of_the_database(database, monkeypatch, answer):
+    monkeypatch.setattr("sys.stdin", StringIO(answer))
+
+    with pytest.raises(CommandError, match="Nothing was changed"):
+        prepare()
+
+    assert unfinished() == (5, 1, 1)
+
+
+def test_it_fails_if_a_job_is_left():
+    tasks.add.enqueue(1, 2)
+
+    with second_connection() as other, pytest.raises(CommandError, match="1 job"):
+        sql(other, "BEGIN; SELECT FROM django_pgqueue_job FOR UPDATE")
+        prepare("--noinput")
+
+
+@pytest.mark.system
+def test_the_commands_on_the_page_work_and_uninstall_everything(monkeypatch):
+    monkeypatch.setattr("sys.stdin", StringIO(f"{connection.settings_dict['NAME']}\n"))
+    lines = [line for block in blocks(DOCS / "operations/routine.md", "sh") for line in block.text.splitlines()]
+    tasks.add.enqueue(1, 2)
+
+    try:
+        for line in lines:
+            with pytest.raises(SystemExit) if line.endswith("doctor") else nullcontext():  # No worker is running.
+                call_command(*line.split()[2:])
+        left = here(
+            "SELECT relname FROM pg_class WHERE relname LIKE '%pgqueue%'"
+            " UNION SELECT proname FROM pg_proc WHERE proname LIKE '%pgqueue%'"
+        )
+    finally:
+        call_command("migrate", verbosity=0)
+
+    assert len(lines) == 6 and left == []
