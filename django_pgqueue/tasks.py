@@ -199,8 +199,8 @@ class Task(TaskOptions, DjangoTask, Generic[P, R]):
     @overload
     def call(self, context: TaskContext, /, *args: P.args, **kwargs: P.kwargs) -> R: ...
 
-    @alters_data
-    def call(self, *args: Any, **kwargs: Any) -> Any:  # type: ignore[misc]  # mypy can't match P.args
+    @alters_data  # type: ignore[misc]  # mypy can't match P.args
+    def call(self, *args: Any, **kwargs: Any) -> Any:
         """Call the function now, without a job. If the task takes a context, pass it first."""
         return super().call(*self._wrap_context(args), **kwargs)
 
@@ -210,8 +210,8 @@ class Task(TaskOptions, DjangoTask, Generic[P, R]):
     @overload
     async def acall(self, context: TaskContext, /, *args: P.args, **kwargs: P.kwargs) -> R: ...
 
-    @alters_data
-    async def acall(self, *args: Any, **kwargs: Any) -> Any:  # type: ignore[misc]
+    @alters_data  # type: ignore[misc]
+    async def acall(self, *args: Any, **kwargs: Any) -> Any:
         return await super().acall(*self._wrap_context(args), **kwargs)
 
     def using(
