@@ -23,7 +23,7 @@ from django_pgqueue.db.connection import is_pooled
 from django_pgqueue.db.diagnostics import Call, Holder, Settings, StoredSchedule, Table
 from django_pgqueue.db.locks import Session
 from django_pgqueue.db.reconnect import migrate_command
-from django_pgqueue.models import Job
+from django_pgqueue.models import Job, Totals
 from django_pgqueue.models.tables import queue_models
 from django_pgqueue.problems.detection import find_problems, read_transaction
 from django_pgqueue.problems.locks import describe_session
@@ -146,7 +146,8 @@ def _disabled_triggers(connection: Connection) -> Iterator[Problem]:
 
 
 def _sequences(connection: Connection) -> Iterator[Problem]:
-    for table in [model._meta.db_table for model in queue_models() if isinstance(model._meta.pk, models.AutoField)]:
+    numbered = [model for model in queue_models() if isinstance(model._meta.pk, models.AutoField)]
+    for table in [model._meta.db_table for model in numbered if model is not Totals]:  # Its one row has a fixed id.
         if name := diagnostics.lagging_sequence(connection, table):
             text = f"The sequence {name} is behind the ids in {table}, so inserts fail or jobs run out of order."
             remedy = f"As the table's owner, run SELECT setval('{name}', max(id)) FROM {table}"
