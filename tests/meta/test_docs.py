@@ -229,6 +229,7 @@ def test_pgqueue_subcommands():
 
 
 ABOUT_THE_CODE = [path for path in DOCUMENTS if path.parent.name in ("internals", "topics")]
+ABOUT_THE_CODE.append(ROOT / "tests" / "chaos" / "README.md")
 
 
 @pytest.mark.parametrize("path", ABOUT_THE_CODE, ids=lambda path: path.name)
