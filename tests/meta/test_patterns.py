@@ -1,4 +1,4 @@
-"""Run the examples of ``docs/howto/patterns.md`` as they are written, on real workers, and kill these halfway."""
+"""Run the guides' workflows, email backend and tenant limit as written, on real workers, and kill these halfway."""
 
 import email
 import email.policy
@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.system, pytest.mark.django_db(transaction=True)]
 
 LINK = "https://shop.example/reset/a-secret-token"
 
-# What the page leaves to the reader. `pause` is where each pattern waits to be killed.
+# What the pages leave to the reader. `pause` is where each pattern waits to be killed.
 PROJECT = {
     "shop/__init__.py": "",
     "shop/provider.py": """
@@ -163,7 +163,7 @@ def smtp():
 def start_shop(tmp_path, smtp, start_worker):
     files = {
         each.file_name: each.text
-        for page in ("patterns", "sql")
+        for page in ("patterns", "email", "rate-limits", "sql")
         for each in blocks(DOCS / f"howto/{page}.md", "python")
     }
     (tmp_path / "shop").mkdir()
