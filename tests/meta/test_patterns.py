@@ -165,6 +165,7 @@ def start_shop(tmp_path, smtp, start_worker):
         each.file_name: each.text
         for page in ("patterns", "email", "rate-limits", "sql")
         for each in blocks(DOCS / f"howto/{page}.md", "python")
+        if each.file_name
     }
     (tmp_path / "shop").mkdir()
     for name in files.keys() | PROJECT.keys():
