@@ -6,6 +6,7 @@ from datetime import timedelta
 from typing import Literal, NamedTuple, Self
 
 from django.db import OperationalError, connections, models, transaction
+from django.utils import timezone
 from django.utils.translation import gettext_lazy as _
 
 from django_pgqueue.compat import alters_data
@@ -117,7 +118,7 @@ class Worker(models.Model):
     hostname = models.CharField(_("host"), max_length=255)
     process_id = models.IntegerField(_("process id"))
     # NULL for workers of earlier releases, which did not report it.
-    backend = models.CharField(_("backend"), max_length=128, null=True, blank=True)  # noqa: DJ001
+    backend = models.CharField(_("backend"), max_length=128, null=True, blank=True)
     queues = models.TextField(_("queues"))
     serves = models.JSONField(_("served queues"), null=True, blank=True)
     concurrency = models.IntegerField(
@@ -167,7 +168,9 @@ class Worker(models.Model):
 
     @property
     def is_alive(self) -> bool:
-        return self.stopped_at is None and self.silence <= _MAX_SILENCE
+        """Whether the last heartbeat is recent. Only ``with_silence()`` measures that by the database's clock."""
+        silence = self.silence if hasattr(self, "silence") else timezone.now() - self.seen_at
+        return self.stopped_at is None and silence <= _MAX_SILENCE
 
     def state(self, *, has_jobs: bool) -> WorkerState:
         if self.stopped_at is not None:

@@ -1,7 +1,10 @@
 """Draining and resuming workers through their rows. tests/worker/test_drain.py has the worker's side."""
 
+from datetime import timedelta
+
 import pytest
 from django.db import transaction
+from django.utils import timezone
 
 from django_pgqueue.exceptions import DrainNotSupported, WorkerBusy
 from django_pgqueue.models import Worker
@@ -13,6 +16,13 @@ pytestmark = pytest.mark.django_db
 def make_worker(name, **changes):
     values = {"hostname": "host", "process_id": 1, "queues": "all", "concurrency": 4, "is_claiming": True}
     return Worker.objects.create(name=name, **values | changes)
+
+
+def test_a_worker_loaded_without_its_silence_knows_whether_it_is_alive():
+    make_worker("recent")
+    make_worker("silent", seen_at=timezone.now() - timedelta(hours=1))
+
+    assert {worker.name: worker.is_alive for worker in Worker.objects.all()} == {"recent": True, "silent": False}
 
 
 def test_drain_and_resume_update_the_instance_and_report_whether_anything_changed():
