@@ -5,6 +5,7 @@ No other module of the package imports either one directly. This one also has sm
 """
 
 import logging
+import sys
 from collections.abc import Callable, Iterator
 from importlib import import_module
 from importlib.util import find_spec
@@ -152,6 +153,11 @@ def loadable_backends() -> Iterator[BaseTaskBackend]:
         except Exception:  # its module or its constructor may raise anything
             continue
         yield backend
+
+
+def is_running_tests() -> bool:
+    """Return whether a test runner has called ``setup_test_environment()``, as Django's and pytest-django do."""
+    return hasattr(getattr(sys.modules.get("django.test.utils"), "_TestState", None), "saved_data")
 
 
 F = TypeVar("F", bound=Callable[..., Any])

@@ -8,7 +8,6 @@ middleware has set up.
 import asyncio
 import logging
 import select
-import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -26,7 +25,7 @@ from asgiref.sync import AsyncToSync, SyncToAsync
 from django.db import connections
 
 from .backend import PgQueueBackend
-from .compat import Task
+from .compat import Task, is_running_tests
 from .core.context import Context
 from .core.job_result import JobResult
 from .db import base, running
@@ -138,7 +137,7 @@ def call_synchronously(function: Callable[[], T], backend: PgQueueBackend) -> T:
     except RuntimeError:
         pass
     else:
-        return _call_from_event_loop(function, needs_state=bool(backend.settings.middleware) or _is_running_tests())
+        return _call_from_event_loop(function, needs_state=bool(backend.settings.middleware) or is_running_tests())
     if borrower.get() is None:
         _close_if_broken(connections[backend.database])
         return function()
@@ -258,7 +257,3 @@ def _sync_executor() -> Executor | None:
     request = SyncToAsync.thread_sensitive_context.get(None)
     executor = None if request is None else SyncToAsync.context_to_thread_executor.get(request)
     return executor if getattr(executor, "has_thread", True) else None  # a job may have no thread, and so no state
-
-
-def _is_running_tests() -> bool:
-    return hasattr(getattr(sys.modules.get("django.test.utils"), "_TestState", None), "saved_data")

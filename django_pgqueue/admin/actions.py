@@ -110,6 +110,12 @@ class JobActionsAdmin(ReadOnlyAdmin):
 
     @_action(REQUEUE)
     def requeue(self, request: HttpRequest, queryset: JobQuerySet) -> HttpResponse | None:
+        """
+        Return the failed and cancelled jobs in *queryset* to the queue, with their attempts reset.
+
+        `_run_action` asks for confirmation if necessary, calls `JobQuerySet.requeue` (or `Job.requeue` on a job's
+        page), records the change in the admin history, and reports the counts. The other actions work the same way.
+        """
         return self._run_action(request, queryset, REQUEUE)
 
     @_action(HOLD)

@@ -7,5 +7,8 @@ names are unqualified, so ``search_path`` selects the schema. Two rules apply th
 - A statement that finalizes or renews a claim also checks that the claim is still valid (see `fence`).
 - To avoid deadlocks, a statement that locks many rows uses SKIP LOCKED or locks them in id order.
 
+Each statement is written for one index. A condition such as ``status COLLATE "C" = 'running'`` selects the same rows as
+it would without the collation, but no longer matches a partial index. That keeps the planner on the intended one.
+
 To try a statement in psql, print it with its values: ``psycopg.ClientCursor(connection).mogrify(CLAIM_SQL, {...})``.
 """

@@ -1,9 +1,10 @@
 """
 Claim due jobs with ``FOR NO KEY UPDATE SKIP LOCKED``.
 
-A claim is a single UPDATE. Its subquery reads due jobs from the pending index and locks them, skipping rows that other
-workers have locked. The UPDATE then marks them as running, counts the attempt and starts the lease. CLAIM_FROM_ONE_SQL
-is the basic form; the other statements are variations of it.
+A claim is a single UPDATE. Its subquery reads due jobs from the index ``pgqueue_job_pending`` and locks them, skipping
+rows that other workers have locked. The UPDATE then marks them as running, counts the attempt and starts the lease. The
+row locks end with the claim's transaction; from then on, the lease protects the job. Read CLAIM_FROM_ONE_SQL first: the
+other statements are variations of it.
 
 ``Job.objects.claim()`` calls `scan_and_claim`. Workers cache the result of the scan and call `claim` directly.
 ``pgqueue run`` calls `claim_by_id`.

@@ -1,7 +1,8 @@
-"""The app's models. Import them from here."""
+"""The app's models, and the outcomes that ``Job.objects.settle()`` takes. Import them from here."""
 
 from django.db.models import DateTimeField
 
+from django_pgqueue.core.outcomes import ErrorRecord, Failed, Succeeded
 from django_pgqueue.core.states import AttemptOutcome, Status
 from django_pgqueue.functions import clamp_timestamp
 
@@ -24,6 +25,8 @@ __all__ = [
     "DeferredCall",
     "DependencyCheck",
     "Effect",
+    "ErrorRecord",
+    "Failed",
     "Figures",
     "Job",
     "JobAttempt",
@@ -37,6 +40,7 @@ __all__ = [
     "Schedule",
     "ScheduleProgress",
     "Status",
+    "Succeeded",
     "Totals",
     "Worker",
 ]

@@ -1,5 +1,9 @@
 """
-Jobs and their failed attempts.
+The jobs table, which is the queue, and the failed attempts of its jobs.
+
+Enqueueing inserts a *pending* job in the caller's transaction. A claim finds it through the partial index
+``pgqueue_job_pending`` and makes it *running* for the length of a lease. It ends as *done*, becomes pending again for a
+retry, or stays in the table as *failed*, a dead letter, until someone requeues it. `core.states` lists all statuses.
 
 Constraints enforce what the database can check. A job changes status only through the queryset actions in `querysets`
 and the statements in `db`, never through ``save()``.
@@ -41,9 +45,11 @@ from .querysets import Changed, editor_for
 
 
 class Job(models.Model):
-    """One request to run a task."""
+    """One request to run a task. The nullable columns of optional features are NULL in jobs that don't use them."""
 
     id = models.BigAutoField(_("id"), primary_key=True)
+
+    # The call
     backend = models.CharField(_("backend"), max_length=128, help_text=_("The alias in TASKS that enqueued the job."))
     queue_name = models.CharField(_("queue"), max_length=MAX_QUEUE_NAME_LENGTH)
     task_path = models.CharField(
@@ -51,12 +57,31 @@ class Job(models.Model):
     )
     args = models.JSONField(_("positional arguments"), default=list)
     kwargs = models.JSONField(_("keyword arguments"), default=dict)
+    # Which strings in the arguments are UUIDs, dates and so on; see `core.typed_values`.
+    arg_types = models.JSONField(_("argument types"), null=True, blank=True)
+    metadata = models.JSONField(_("metadata"), null=True, blank=True)
+    # The metadata before the task first saved it, for run_again().
+    initial_metadata = models.JSONField(_("initial metadata"), null=True, blank=True)
+    # The trace context of the enqueue; see `execution.tracing`.
+    trace = models.TextField(_("trace"), null=True, blank=True, editable=False)
+
+    # State and timing
     status = models.CharField(_("status"), max_length=16, choices=Status, default=Status.PENDING)
     priority = models.SmallIntegerField(_("priority"), default=0, help_text=_("From -100 to 100; higher runs first."))
     available_at = models.DateTimeField(
         _("available at"), db_default=ClockTimestamp(), help_text=_("The job does not run before this time.")
     )
+    expires_at = models.DateTimeField(
+        _("expires at"), null=True, blank=True, help_text=_("No attempt starts after this time.")
+    )
     created_at = models.DateTimeField(_("created at"), db_default=ClockTimestamp())
+    started_at = models.DateTimeField(
+        _("started at"), null=True, blank=True, help_text=_("When the first attempt started.")
+    )
+    finished_at = models.DateTimeField(_("finished at"), null=True, blank=True)
+    history = models.JSONField(_("history"), null=True, blank=True, editable=False)  # see `core.history`
+
+    # Attempts
     attempts = models.IntegerField(
         _("attempts"),
         default=0,
@@ -72,12 +97,18 @@ class Job(models.Model):
     snoozes = models.IntegerField(
         _("snoozes"), db_default=0, help_text=_("How many times the task postponed itself without using an attempt.")
     )
+    # How many interruptions don't use an attempt, if the task has lowered that number.
+    max_refunds = models.SmallIntegerField(_("max refunds"), null=True, blank=True)
+    # NULL unless the call overrides the timeout of its task.
+    timeout = models.FloatField(_("timeout in seconds"), null=True, blank=True)
+
+    # The claim; see `db.claim` and `db.fence`
     claim_version = models.BigIntegerField(
         _("claim version"),
         default=0,
         help_text=_("Increases with each claim. A worker with an older version can no longer change the job."),
     )
-    claimed_by = models.CharField(_("claimed by"), max_length=255, null=True, blank=True)  # noqa: DJ001 (never claimed)
+    claimed_by = models.CharField(_("claimed by"), max_length=255, null=True, blank=True)
     claimed_at = models.DateTimeField(_("claimed at"), null=True, blank=True)
     lease_until = models.DateTimeField(
         _("lease expires at"),
@@ -85,48 +116,35 @@ class Job(models.Model):
         blank=True,
         help_text=_("The job is recovered unless its worker renews the lease before this time."),
     )
-    # The concurrency group, NULL for most jobs; see `core.limits`. Without a limit, its jobs run one by one, in order.
-    lane = models.CharField(_("concurrency group"), max_length=MAX_GROUP_NAME_LENGTH, null=True, blank=True)  # noqa: DJ001
+
+    # The result
+    return_value = models.JSONField(_("return value"), null=True, blank=True)
+    return_types = models.JSONField(_("return types"), null=True, blank=True)
+    progress = models.JSONField(_("progress"), null=True, blank=True)
+    last_error = models.TextField(_("last error"), null=True, blank=True)
+    cancel_reason = models.CharField(_("cancel reason"), max_length=16, choices=CancelReason, null=True, blank=True)
+
+    # The job key, which prevents duplicates; see `core.keys`
+    job_key = models.CharField(_("job key"), max_length=MAX_JOB_KEY_LENGTH, null=True, blank=True)
+    if_exists = models.CharField(_("if the key exists"), max_length=16, null=True, blank=True)
+
+    # The concurrency group ("lane"); see `core.limits`. Without a limit, its jobs run one by one, in order.
+    lane = models.CharField(_("concurrency group"), max_length=MAX_GROUP_NAME_LENGTH, null=True, blank=True)
     lane_limit = models.SmallIntegerField(_("concurrency limit"), null=True, blank=True)
     lane_rate = models.IntegerField(_("starts per period"), null=True, blank=True)
     lane_seconds = models.FloatField(_("period in seconds"), null=True, blank=True)
     lane_waits = models.BooleanField(_("blocks its group on failure"), null=True, blank=True)
     # Set if a blocked job does not wait in the normal order: "scheduled" until it is due, or "first" in its group.
-    lane_state = models.CharField(_("state in the group"), max_length=16, null=True, blank=True)  # noqa: DJ001
+    lane_state = models.CharField(_("state in the group"), max_length=16, null=True, blank=True)
     # Overrides the id as the position in an ordered group once a later call has replaced the job. From the id sequence.
     lane_place = models.BigIntegerField(_("position in the group"), null=True, blank=True)
     # "express" after waiting for other jobs, "forced" by start_anyway(), or "none" if it joined while running.
-    admission = models.CharField(_("admission"), max_length=16, null=True, blank=True)  # noqa: DJ001
-    if_exists = models.CharField(_("if the key exists"), max_length=16, null=True, blank=True)  # noqa: DJ001
-    job_key = models.CharField(_("job key"), max_length=MAX_JOB_KEY_LENGTH, null=True, blank=True)  # noqa: DJ001 (most have none)
-    last_error = models.TextField(_("last error"), null=True, blank=True)  # noqa: DJ001 (no error yet)
-    # The trace context of the enqueue; see `execution.tracing`.
-    trace = models.TextField(_("trace"), null=True, blank=True, editable=False)  # noqa: DJ001 (most have none)
-    return_value = models.JSONField(_("return value"), null=True, blank=True)
-    started_at = models.DateTimeField(
-        _("started at"), null=True, blank=True, help_text=_("When the first attempt started.")
-    )
-    finished_at = models.DateTimeField(_("finished at"), null=True, blank=True)
-    # Which strings in the arguments and the return value are UUIDs, dates and so on; see `core.typed_values`.
-    arg_types = models.JSONField(_("argument types"), null=True, blank=True)
-    return_types = models.JSONField(_("return types"), null=True, blank=True)
-    metadata = models.JSONField(_("metadata"), null=True, blank=True)
-    # The metadata before the task first saved it, for run_again().
-    initial_metadata = models.JSONField(_("initial metadata"), null=True, blank=True)
-    progress = models.JSONField(_("progress"), null=True, blank=True)
-    # NULL unless the call overrides the timeout of its task.
-    timeout = models.FloatField(_("timeout in seconds"), null=True, blank=True)
-    # How many interruptions don't use an attempt, if the task has lowered that number.
-    max_refunds = models.SmallIntegerField(_("max refunds"), null=True, blank=True)
-    expires_at = models.DateTimeField(
-        _("expires at"), null=True, blank=True, help_text=_("No attempt starts after this time.")
-    )
-    cancel_reason = models.CharField(_("cancel reason"), max_length=16, choices=CancelReason, null=True, blank=True)  # noqa: DJ001
-    # NULL unless the job has dependencies. See `db.dependencies.checks` for these three fields.
-    on_dependency_failure = models.CharField(_("if a dependency fails"), max_length=16, null=True, blank=True)  # noqa: DJ001
+    admission = models.CharField(_("admission"), max_length=16, null=True, blank=True)
+
+    # Dependencies; see `db.dependencies.checks`
+    on_dependency_failure = models.CharField(_("if a dependency fails"), max_length=16, null=True, blank=True)
     dependency_wait = models.JSONField(_("wait for dependencies"), null=True, blank=True)
     is_watched = models.BooleanField(_("watched by a dependent job"), null=True, blank=True)
-    history = models.JSONField(_("history"), null=True, blank=True, editable=False)  # see `core.history`
 
     objects: ClassVar[JobManager[Self]] = JobManager()
     if TYPE_CHECKING:
@@ -172,7 +190,8 @@ class Job(models.Model):
             ),
         ]
         indexes = [
-            # Each index serves one statement. None of them contains done jobs, so those add no index cost.
+            # Claims read this index, in this order; see `db.claim`. Like all below, it serves one statement and
+            # contains no done jobs, so it stays small however many are kept.
             models.Index(
                 "queue_name",
                 F("priority").desc(),
@@ -181,6 +200,7 @@ class Job(models.Model):
                 name="pgqueue_job_pending",
                 condition=Q(status=Status.PENDING),
             ),
+            # Recovery finds expired leases here.
             models.Index(fields=["lease_until"], name="pgqueue_job_running", condition=Q(status=Status.RUNNING)),
             # Dead letters are scattered over the table. An index-only scan counts them by queue and task.
             models.Index(
@@ -213,6 +233,7 @@ class Job(models.Model):
                 name="pgqueue_job_line",
                 condition=Q(status=Status.BLOCKED, lane_state__isnull=True),
             ),
+            # The other blocked jobs.
             models.Index(
                 "lane_state",
                 Coalesce("lane", Value("")),
@@ -220,7 +241,7 @@ class Job(models.Model):
                 name="pgqueue_job_off_line",
                 condition=Q(status=Status.BLOCKED, lane_state__isnull=False),
             ),
-            # With the status in this condition, the planner could use the index of pending jobs instead.
+            # Express jobs. With the status in the condition, the planner could use the index of pending jobs instead.
             models.Index(
                 fields=["queue_name", "priority", "available_at", "id"],
                 name="pgqueue_job_express",
@@ -269,6 +290,23 @@ class Job(models.Model):
         return read_history(self.history)
 
     @alters_data
+    def requeue(self, *, by: str = "") -> Changed:
+        """
+        Reset the attempts of this failed or cancelled job and make it available now::
+
+            if job.requeue():
+                job.refresh_from_db()
+
+        The result is true if the job was changed, and false if the action does not apply to its status. The instance is
+        not refreshed. *by* names the operator in the job's history.
+
+        Raises `JobBusy` immediately if another transaction has locked the row, or after half a second if one is
+        inserting the same job key. Raises `JobKeyHeld` if a live job has that key. The caller's transaction remains
+        usable.
+        """
+        return self._change(actions.REQUEUE, by)
+
+    @alters_data
     def hold(self, *, by: str = "") -> Changed:
         """Keep this pending or blocked job from running until `unhold`. See `requeue` for the result and exceptions."""
         return self._change(actions.HOLD, by)
@@ -302,23 +340,6 @@ class Job(models.Model):
         In that case *running* is 1 in the result. See `requeue` for the rest of the result and for exceptions.
         """
         return self._change(actions.CANCEL, by)
-
-    @alters_data
-    def requeue(self, *, by: str = "") -> Changed:
-        """
-        Reset the attempts of this failed or cancelled job and make it available now::
-
-            if job.requeue():
-                job.refresh_from_db()
-
-        The result is true if the job was changed, and false if the action does not apply to its status. The instance is
-        not refreshed. *by* names the operator in the job's history.
-
-        Raises `JobBusy` immediately if another transaction has locked the row, or after half a second if one is
-        inserting the same job key. Raises `JobKeyHeld` if a live job has that key. The caller's transaction remains
-        usable.
-        """
-        return self._change(actions.REQUEUE, by)
 
     @alters_data
     def edit_and_requeue(
@@ -412,7 +433,7 @@ class JobAttempt(models.Model):
     )
     message = models.TextField(_("message"))
     traceback = models.TextField(_("traceback"))
-    log = models.TextField(_("log"), null=True, blank=True)  # noqa: DJ001 (only with CAPTURE_LOG_LINES)
+    log = models.TextField(_("log"), null=True, blank=True)  # only with CAPTURE_LOG_LINES
     worker = models.CharField(_("worker"), max_length=255)
     started_at = models.DateTimeField(_("started at"))
     ended_at = models.DateTimeField(_("ended at"))

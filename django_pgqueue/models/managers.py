@@ -71,6 +71,87 @@ class JobManager(_JobManagerBase[M]):
     """
 
     @alters_data
+    def claim(
+        self, owner: str, limit: int = 1, *, queue_names: Sequence[str] | None = None, lease_seconds: Duration = 60
+    ) -> list[claiming.ClaimedJob]:
+        """
+        Claim up to *limit* due jobs for *owner*, from all queues or from *queue_names*. Finish each with `settle`::
+
+            from django_pgqueue.models import ErrorRecord, Failed, Job, Succeeded
+
+            for job in Job.objects.claim("importer:1", limit=10, queue_names=["imports"]):
+                try:
+                    result = import_file(*json.loads(job.args), **json.loads(job.kwargs))
+                except Exception as error:
+                    Job.objects.settle([Failed(job.claim, ErrorRecord.of(error))])
+                else:
+                    Job.objects.settle([Succeeded(job.claim, json.dumps(result))])
+
+        The jobs are selected with ``FOR NO KEY UPDATE SKIP LOCKED``, so concurrent claims neither wait for each other
+        nor return the same job; the statement is in `db.claim`. Each job becomes running, with a lease of
+        *lease_seconds*. Unless you `settle` or `renew` it in that time, a worker recovers it as a lost attempt.
+
+        Unlike a worker, this method ignores pauses: it also claims the jobs of paused queues.
+
+        Jobs with a higher priority come first, then those that have been available longer. An empty list doesn't rule
+        out jobs that are scheduled or locked. Outside a transaction, the claim commits immediately. Above Read
+        Committed, concurrent claims may raise ``OperationalError`` (40001).
+        """
+        seconds = _lease(lease_seconds)
+        if limit < 1:
+            return []
+        queue_names = [queue_names] if isinstance(queue_names, str) else queue_names
+        # Jobs with an order or a limit have to be admitted before they can be claimed.
+        with self._transaction() as connection:
+            offers.accept(connection, limit, queue_names, older_than=0)
+        while True:
+            with self._transaction() as connection:  # one per batch, because checks lock their groups
+                if admission.admit(connection).next_check_in > 0:
+                    return claiming.scan_and_claim(connection, queue_names, owner, limit, seconds)
+
+    @alters_data
+    def settle(self, outcomes: Sequence[Outcome]) -> FinalizeResult:
+        """
+        Finish claimed jobs with their *outcomes*, such as `Succeeded` and `Failed`.
+
+        The result lists the outcomes that weren't written: as *lost* if the claim was no longer held, and as *busy* if
+        another transaction has locked the row. An error leaves the caller's transaction usable.
+        """
+        try:
+            with self._atomic():
+                return finalize.finalize(self._connection, outcomes)
+        except (*ERRORS, UnicodeEncodeError) as error:
+            if not is_lock_conflict(error) and not is_refusal(error):
+                raise
+            return finalize.finalize_isolating_errors(self._connection, outcomes, self._atomic)
+
+    @alters_data
+    def renew(self, claims: Sequence[Claim], lease_seconds: Duration = 60) -> set[int]:
+        """
+        Extend the leases of *claims* to *lease_seconds* from now, by the database's clock.
+
+        Return the ids of the renewed jobs. The other claims are no longer held, or their rows are locked.
+        """
+        return leases.renew(self._connection, claims, _lease(lease_seconds))
+
+    @alters_data
+    def release(self, claims: Sequence[Claim]) -> FinalizeResult:
+        """Release *claims* whose tasks haven't started. The jobs become pending, and their attempts are refunded."""
+        return self.settle([claim_outcomes.Released(claim) for claim in claims])
+
+    @alters_data
+    def recover(self, limit: int = 500) -> list[leases.Recovered]:
+        """
+        Recover up to *limit* running jobs whose lease has expired, and return the id and new status of each.
+
+        The attempt counts and is recorded as lost. The job becomes pending after the default backoff, or failed if it
+        has no attempts left. A job whose lease is renewed in the meantime is left alone.
+        """
+        with self._atomic():
+            jobs = leases.lock_expired(self._connection, limit)
+            return leases.recover_lost(self._connection, jobs)
+
+    @alters_data
     def enqueue(self, job: enqueueing.NewJob, notify: Notify = "asleep") -> enqueueing.Inserted:
         """
         Insert *job* in the caller's transaction. `Task.enqueue` does this after validating the call.
@@ -112,86 +193,6 @@ class JobManager(_JobManagerBase[M]):
                 if held is not None:
                     return held
                 transaction.set_rollback(True, using=self._alias)  # to the savepoint, which releases all keys
-
-    @alters_data
-    def claim(
-        self, owner: str, limit: int = 1, *, queue_names: Sequence[str] | None = None, lease_seconds: Duration = 60
-    ) -> list[claiming.ClaimedJob]:
-        """
-        Claim up to *limit* due jobs for *owner*, from all queues or from *queue_names*::
-
-            for job in Job.objects.claim("importer:1", limit=10):
-                ...
-
-        The jobs are selected with ``FOR UPDATE SKIP LOCKED``, so concurrent claims neither wait for each other nor
-        return the same job; the statement is in `db.claim`. Each job becomes running, with a lease of *lease_seconds*.
-
-        Jobs with a higher priority come first, then those that have been available longer. An empty list doesn't rule
-        out jobs that are scheduled or locked. Outside a transaction, the claim commits immediately. Above Read
-        Committed, concurrent claims may raise ``OperationalError`` (40001).
-        """
-        seconds = _lease(lease_seconds)
-        if limit < 1:
-            return []
-        queue_names = [queue_names] if isinstance(queue_names, str) else queue_names
-        # Jobs with an order or a limit have to be admitted before they can be claimed.
-        with self._transaction() as connection:
-            offers.accept(connection, limit, queue_names, older_than=0)
-        while True:
-            with self._transaction() as connection:  # one per batch, because checks lock their groups
-                if admission.admit(connection).next_check_in > 0:
-                    return claiming.scan_and_claim(connection, queue_names, owner, limit, seconds)
-
-    @contextmanager
-    def _transaction(self) -> Iterator[Any]:
-        """Run the block in the caller's transaction, or else in a new one with a worker's planner settings."""
-        connection = self._connection
-        is_ours = not connection.in_atomic_block
-        with transaction.atomic(using=self._alias, savepoint=False):
-            if is_ours:  # these settings last until the end of the transaction, and must not affect the caller's
-                execute(connection, PLANNER_SETTINGS_SQL)
-            yield connection
-
-    @alters_data
-    def settle(self, outcomes: Sequence[Outcome]) -> FinalizeResult:
-        """
-        Finalize claims with their *outcomes*. An error leaves the caller's transaction usable.
-
-        Outcomes that the result lists as lost weren't written, because their claims were no longer held.
-        """
-        try:
-            with self._atomic():
-                return finalize.finalize(self._connection, outcomes)
-        except (*ERRORS, UnicodeEncodeError) as error:
-            if not is_lock_conflict(error) and not is_refusal(error):
-                raise
-            return finalize.finalize_isolating_errors(self._connection, outcomes, self._atomic)
-
-    @alters_data
-    def renew(self, claims: Sequence[Claim], lease_seconds: Duration = 60) -> set[int]:
-        """
-        Extend the leases of *claims* to *lease_seconds* from now, by the database's clock.
-
-        Return the ids of the renewed jobs. The other claims are no longer held, or their rows are locked.
-        """
-        return leases.renew(self._connection, claims, _lease(lease_seconds))
-
-    @alters_data
-    def release(self, claims: Sequence[Claim]) -> FinalizeResult:
-        """Release *claims* whose tasks haven't started. The jobs become pending, and their attempts are refunded."""
-        return self.settle([claim_outcomes.Released(claim) for claim in claims])
-
-    @alters_data
-    def recover(self, limit: int = 500) -> list[leases.Recovered]:
-        """
-        Recover up to *limit* running jobs whose lease has expired, and return the id and new status of each.
-
-        The attempt counts and is recorded as lost. The job becomes pending after the default backoff, or failed if it
-        has no attempts left. A job whose lease is renewed in the meantime is left alone.
-        """
-        with self._atomic():
-            jobs = leases.lock_expired(self._connection, limit)
-            return leases.recover_lost(self._connection, jobs)
 
     def stats(self, hours: int = 1) -> Stats:
         """
@@ -239,6 +240,16 @@ class JobManager(_JobManagerBase[M]):
             # Another transaction took the key in the meantime.
         verb = "run again" if action is actions.RUN_AGAIN else "requeued"
         raise JobKeyHeld(f"Job {job_id} cannot be {verb} while another job has its key.")
+
+    @contextmanager
+    def _transaction(self) -> Iterator[Any]:
+        """Run the block in the caller's transaction, or else in a new one with a worker's planner settings."""
+        connection = self._connection
+        is_ours = not connection.in_atomic_block
+        with transaction.atomic(using=self._alias, savepoint=False):
+            if is_ours:  # these settings last until the end of the transaction, and must not affect the caller's
+                execute(connection, PLANNER_SETTINGS_SQL)
+            yield connection
 
     @property
     def _alias(self) -> str:

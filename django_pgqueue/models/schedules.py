@@ -47,7 +47,7 @@ class Schedule(models.Model):
     backend = models.CharField(_("backend"), max_length=128)
     name = models.CharField(_("name"), max_length=MAX_TASK_PATH_LENGTH)
     # A digest of the definition in code; NULL for a schedule created in the admin.
-    fingerprint = models.CharField(_("fingerprint"), max_length=32, null=True, editable=False)  # noqa: DJ001
+    fingerprint = models.CharField(_("fingerprint"), max_length=32, null=True, editable=False)
     task_path = models.CharField(
         _("task"), max_length=MAX_TASK_PATH_LENGTH, help_text=_("The dotted path of the task function.")
     )

@@ -1,9 +1,14 @@
-"""``manage.py runworker``: run the jobs of one backend."""
+"""
+``manage.py runworker``: run the jobs of one backend.
+
+The command turns its flags and the backend's options into a `WorkerConfig`, and runs a `Supervisor` in this process.
+The supervisor starts the child processes, renews their leases and does the maintenance. Each child claims jobs with the
+statement in `db.claim`, runs their tasks and records the outcomes; its loop is in `worker.child.loop`.
+"""
 
 import argparse
 import logging
 import os
-import sys
 from dataclasses import replace
 from typing import Any
 
@@ -11,6 +16,7 @@ from django.core.management.base import BaseCommand, CommandError, CommandParser
 from django.db import connections
 
 from django_pgqueue.backend import PgQueueBackend
+from django_pgqueue.compat import is_running_tests
 from django_pgqueue.core.backoff import constant_seconds
 from django_pgqueue.core.parsing import MEGABYTE, parse_duration, parse_integer, parse_size
 from django_pgqueue.core.queues import Queues
@@ -46,6 +52,7 @@ releases the rest. A second signal stops it immediately. The exit status is 0 af
 LOG_LEVELS = {0: logging.WARNING, 1: logging.INFO}
 GRACE_SECONDS = 25.0
 MAX_INTERVAL_SECONDS = 31 * 86_400
+MAX_PROCESSES = 1_000
 RELOAD_GRACE_SECONDS = 1.0  # a reload waits for it
 
 
@@ -74,7 +81,6 @@ class Command(BaseCommand):
         return parser
 
     def add_arguments(self, parser: CommandParser) -> None:
-        count = parsed_by(parse_integer, minimum=1, maximum=1_000)
         positive = parsed_by(parse_integer, minimum=1)
         add_option(
             parser,
@@ -110,7 +116,7 @@ class Command(BaseCommand):
         add_option(
             parser,
             "--processes",
-            count,
+            parsed_by(parse_integer, minimum=1, maximum=MAX_PROCESSES),
             default=1,
             metavar="N",
             help="Number of child processes, each with --concurrency slots (default: 1).",
@@ -182,7 +188,7 @@ class Command(BaseCommand):
             raise CommandError("--reload cannot be combined with --burst.")
         if options["interval"] is not None and not options["burst"]:
             raise CommandError("--interval requires --burst. Without it, the worker keeps running.")
-        if options["reload"] and not _is_running_tests():
+        if options["reload"] and not is_running_tests():
             if not reloader.is_reloaded_worker():
                 raise SystemExit(reloader.Reloader().run())
             reloader.stop_with_reloader()
@@ -192,7 +198,7 @@ class Command(BaseCommand):
         if message := private_names.incompatibility():
             raise CommandError(message)
         config = _worker_config(options)
-        if _is_running_tests():
+        if is_running_tests():
             _run_in_this_process(config)
             return
         project = launch.Project.current(is_command_line=self._is_command_line)
@@ -224,12 +230,6 @@ def _warn_about_memory_limit(megabytes: int | None) -> None:
         )
 
 
-def _is_running_tests() -> bool:
-    """Whether a test runner has called ``setup_test_environment()``, as Django's and pytest-django do."""
-    utils = sys.modules.get("django.test.utils")
-    return hasattr(getattr(utils, "_TestState", None), "saved_data")
-
-
 def _run_in_this_process(config: WorkerConfig) -> None:
     """
     Run all due jobs with `run_jobs`.
@@ -245,10 +245,10 @@ def _run_in_this_process(config: WorkerConfig) -> None:
         )
     if config.schedules:
         raise CommandError("In tests, call django_pgqueue.testing.advance_time() to run schedules.")
-    ran: list[Any] = [None]
-    while ran:
+    while True:  # a task may enqueue a job in a queue that was empty
         names = filter(config.queues.serves, waiting_queues(connections[config.database]))
-        ran = run_jobs(queue_names=sorted(names), backend=config.backend)
+        if not run_jobs(queue_names=sorted(names), backend=config.backend):
+            return
 
 
 def _worker_config(flags: dict[str, Any]) -> WorkerConfig:
