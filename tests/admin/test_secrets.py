@@ -132,6 +132,7 @@ def test_no_command_shows_a_secret(planted, pgqueue):
         ["prune", "--older-than", "1d", "--dry-run"],
         ["enqueue", TASK, "--args", f'["ann", "{SECRET}"]'],
         ["resume", "email"],
+        ["prepare-staging", "--dry-run"],
     ]
 
     for call in calls:
