@@ -16,6 +16,7 @@ import pytest
 
 from django_pgqueue.models import Job, JobAttempt
 from django_pgqueue.problems import find_problems
+from tests.support.app import tasks
 from tests.support.app import untidy_tasks as parts
 from tests.support.app.models import Mark
 from tests.support.helpers import here, wait_until
@@ -70,10 +71,10 @@ class Trial:
             yield
             self._check()
 
-    def add(self, tasks, ending):
+    def add(self, candidates, ending):
         """Enqueue an untidy job and a tidy one."""
         choose, number = self.random.choice, next(self._numbers)
-        task, path = choose(tasks), self._folder / str(number)
+        task, path = choose(candidates), self._folder / str(number)
         routes = [*(parts.SYNC_ROUTES if task in SYNC else parts.ASYNC_ROUTES)]
         messes = [
             [choose([*parts.MANNERS]), choose(routes), choose([*parts.MESSES, "aiterator", "aiterator"])]
@@ -126,7 +127,8 @@ def trial(request, tmp_path):
 
 
 def test_one_child_runs_them_all_and_gets_everything_back(start_worker, trial, slots):
-    worker = start_worker("--concurrency", str(slots), "--max-connections", "8", BACKOFF="0").wait_ready()
+    worker = start_worker("--concurrency", str(slots), "--max-connections", "8", BACKOFF="0")
+    wait_for_status(tasks.nothing.enqueue().id, "done")  # A child is ready before it has started its own threads.
     before = Usage.of(child := worker.child_pid)
 
     for _ in trial.rounds():
@@ -193,3 +195,12 @@ def test_a_call_that_outlasts_the_grace_period_ends_before_a_single_slot_claims_
 
     wait_for_status(hung.id, "failed")
     worker.wait_for_log(r"(?s)past its deadline.*exited; starting a replacement.*is ready")
+
+
+def test_the_program_of_a_task_that_cannot_be_interrupted_ends_with_the_child(start_worker, tmp_path):
+    result = parts.select_on_a_program.enqueue(str(tmp_path / "lock"))
+    start_worker("--concurrency", "2", "--grace", "0.5", BACKOFF="0")
+
+    wait_for_status(result.id, "done")
+
+    assert Job.objects.get().return_value is None

@@ -124,6 +124,12 @@ class SyncCall:
         """Return the function's current frames and line numbers, innermost first. Safe to call from any thread."""
         return traceback.walk_stack(sys._current_frames().get(self._thread))
 
+    def loops(self) -> list[asyncio.BaseEventLoop]:
+        """Return the event loops that the function is running, as in ``asyncio.run()``."""
+        run_forever = asyncio.BaseEventLoop.run_forever.__code__
+        found = (frame.f_locals.get("self") for frame, _line in self.frames() if frame.f_code is run_forever)
+        return [loop for loop in found if loop is not None]
+
     def call_and_finalize(
         self, function: Callable[[], Any], finalize: Callable[[Any, BaseException | None], Any]
     ) -> Any:
@@ -189,10 +195,9 @@ class SyncCall:
         self._sent += 1
         _raise_in_thread(ctypes.c_ulong(self._thread), ctypes.py_object(exception_class))
         main_thread.wake(self._thread)
-        for frame, _line in self.frames():  # An idle event loop, as in ``asyncio.run()``, runs no Python code either.
-            if frame.f_code is asyncio.BaseEventLoop.run_forever.__code__:
-                with suppress(KeyError, RuntimeError):  # It has just ended.
-                    frame.f_locals["self"].call_soon_threadsafe(bool)
+        for loop in self.loops():  # An idle event loop runs no Python code either.
+            with suppress(RuntimeError):  # It has just been closed.
+                loop.call_soon_threadsafe(bool)
 
     def _leave_user_code(self) -> None:
         """Leave user code, and ensure that no exception arrives in this thread afterwards."""

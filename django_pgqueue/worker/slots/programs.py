@@ -74,6 +74,10 @@ class Programs:
             if process.pid in _unreferenced() or process not in self._recent_processes():
                 self._add(tree)
 
+    def add_noted(self) -> None:
+        """Add all noted programs. Call this only when no job can be sharing one."""
+        self._add(set().union(*self._noted.values()))
+
     def end(self, *, at_once: bool = False) -> None:
         """Send the signals that are due, and forget the programs that have exited."""
         with self._lock:

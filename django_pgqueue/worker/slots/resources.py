@@ -12,7 +12,7 @@ share may have started them. They keep their owner too, so their connections cou
 import asyncio
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass
 from functools import partial
@@ -63,6 +63,7 @@ class Resources:
     _interruption: tuple[SyncCall | AsyncCall, type[Interruption], float] | None = None  # The last, with its time.
     _programs: Programs | None = None
     _leftover_calls: LeftoverCalls | None = None
+    _own_loop_calls: Sequence[_Call] = ()  # ``asyncio.run()`` waits for these itself.
     _tasks: WeakSet[asyncio.Task[Any]] | None = None
 
     def __init__(self, threads: Threads) -> None:
@@ -143,6 +144,7 @@ class Resources:
         if isinstance(code, SyncCall) and was_in_user_code:
             programs.note_started_by(code.thread)
             programs.add_awaited_by(code.thread)
+            self._own_loop_calls = [_Call(thread, stop_at=0.0) for thread in _executor_threads(code)]
         code.interrupt(reason)
         self._mark(calls)
         if was_in_user_code:
@@ -169,7 +171,7 @@ class Resources:
 
     def _stop_calls(self, programs: Programs, retry_seconds: float) -> None:
         """A call that has been stopped gets as much time for its cleanup as a task does."""
-        for call in self._calls.copy().values():
+        for call in (*self._calls.copy().values(), *self._own_loop_calls):
             if call.stop_at <= clock.now() and (thread := call.thread) is not None:
                 is_stopped = self._cancel_statements({thread}.__contains__) or programs.add_awaited_by(thread)
                 call.stop_at = clock.now() + (REPEAT_SECONDS if is_stopped else retry_seconds)
@@ -179,8 +181,10 @@ class Resources:
         return cancel_statements((each, raw) for each, (raw, thread) in self._connections.items() if is_in(thread))
 
     def kill_programs(self) -> None:
-        """Kill the programs that have ignored the interruption so far, because the child is exiting."""
+        """Kill the programs of an interrupted attempt that has not stopped, because the child is exiting."""
         if self._programs is not None:
+            if (code := self.code) is not None and code.is_in_user_code:  # It may wait for them in ``select()``.
+                self._programs.add_noted()
             self._programs.end(at_once=True)
 
     # ---- giving up
@@ -219,6 +223,12 @@ class Resources:
             startup.close_caches()
         elif has_thread:  # The leftovers keep the attempt's cache clients.
             startup.Environment.renew_in_thread()
+
+
+def _executor_threads(code: SyncCall) -> Iterator[threading.Thread]:
+    """Yield the threads in which a task's own event loop runs ``to_thread()``. asyncio has no public API for this."""
+    for loop in code.loops():
+        yield from getattr(getattr(loop, "_default_executor", None), "_threads", set()).copy()
 
 
 def _unless(error: BaseException | None, function: Callable[[], Any]) -> Any:

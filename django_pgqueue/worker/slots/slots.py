@@ -6,6 +6,14 @@ control loop. A slot is not a thread. A sync task runs in a thread of a pool, an
 borrows a thread only when the attempt needs one (see `driver`). After an interruption, the state of the thread and of
 the job's cache clients is unknown, so both are replaced. Whatever else an attempt uses belongs to its `resources`.
 
+For example, an async task that makes one query takes this path:
+
+1. `Slots._start` gives the job's `_steps` to a `Driver`, which runs them in the event loop up to the task's call.
+2. The driver awaits the task as an asyncio task.
+3. The query reaches the `Router`, which finds the attempt's `Resources`. Their `SyncCalls` borrows a thread for it.
+4. When the task has returned, the driver runs the remaining steps in that thread, which holds the connection.
+5. The last step, `Resources.end`, resets the connection. `Slots._finish` queues the job, and the thread is returned.
+
 A single slot can run on the main thread, where tasks may use signals. That thread can't be replaced, so after an
 interruption the slot stops and the child exits.
 
@@ -19,6 +27,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import AbstractContextManager, ExitStack, suppress
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from functools import partial
 from math import inf
 from queue import Empty, SimpleQueue
@@ -220,9 +229,10 @@ class Slots:
     def _start(self, slot: Environment, job: InFlightJob) -> Driver | None:
         """Start *job* in a thread, or return a driver that must be started in the event loop."""
         self._running[job.table_index] = job
-        if (is_awaitable := _is_awaitable(job)) is False:
+        if (place := _place_of(job)) is _Place.THREAD:
             self._threads.pool.run(partial(self._run_in_thread, slot, job))
             return None
+        is_awaitable = place is _Place.EVENT_LOOP
         calls = SyncCalls(self._threads)
         on_last_step, on_end = partial(self._replace_if_interrupted, job), partial(self._finish_and_continue, slot, job)
         driver = Driver(
@@ -237,7 +247,7 @@ class Slots:
     def _run_in_thread(self, slot: Environment, first: InFlightJob) -> FollowUp:
         """Run the job *first*, and those that follow it, for as long as they need a thread."""
         job: InFlightJob | None = first
-        while job is not None and _is_awaitable(job) is False:
+        while job is not None and _place_of(job) is _Place.THREAD:
             attempted = self._attempt_in_thread(job)
             if job.was_interrupted or self._waiting.empty():
                 self._replace_if_interrupted(job)
@@ -448,10 +458,16 @@ class _SlotExecutor(attempt.Executor):
             self._slots.set_deadline(job, clock.now() + options.timeout)
 
 
-def _is_awaitable(job: InFlightJob) -> bool | None:
-    """Return whether *job* can run in the event loop, or ``None`` if its task has yet to be imported."""
-    task = registry.already_found(job.row.task_path)
-    return None if task is None else attempt.is_awaitable(task, job.row.backend)
+class _Place(Enum):
+    THREAD = auto()
+    EVENT_LOOP = auto()
+    UNKNOWN = auto()  # The task has yet to be imported.
+
+
+def _place_of(job: InFlightJob) -> _Place:
+    if (task := registry.already_found(job.row.task_path)) is None:
+        return _Place.UNKNOWN
+    return _Place.EVENT_LOOP if attempt.is_awaitable(task, job.row.backend) else _Place.THREAD
 
 
 def _start_in_loop(drivers: Iterable[Driver]) -> None:

@@ -9,6 +9,7 @@ import asyncio
 import fcntl
 import gc
 import os
+import select
 import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -80,7 +81,7 @@ ASYNC_ROUTES = {
     "nested loop": in_a_nested_loop,
     "shared pool": lambda function: sync_to_async(function, thread_sensitive=False, executor=shared_pool)(),
 }
-FOREIGN_ROUTES = {"own loop's pool", "own pool", "loop in own pool", "shared pool"}  # Interruptions don't follow these.
+FOREIGN_ROUTES = {"own pool", "loop in own pool", "shared pool"}  # Interruptions don't follow these.
 
 
 # ---- messes
@@ -321,3 +322,11 @@ async def block_the_loop(path):
 @task(timeout=0.2, max_attempts=1)
 async def hang_in_a_thread():
     await asyncio.to_thread(time.sleep, 600)
+
+
+@task(timeout=0.5, max_attempts=2)
+def select_on_a_program(path):
+    if is_retry(path):
+        return "overlap" if is_waiting(path) else None
+    with locked(path) as file, subprocess.Popen("sleep 600; true", shell=True, stderr=file, stdout=-1) as program:
+        select.select([program.stdout], [], [])
