@@ -3,7 +3,7 @@
 import re
 
 from django_pgqueue import effects
-from django_pgqueue.admin import groups, task_stats
+from django_pgqueue.admin import groups
 from django_pgqueue.admin import jobs as admin_jobs
 from django_pgqueue.admin.effects import MAX_ANSWERED
 from django_pgqueue.core import backoff, conf, context, errors, history, keys, outcomes, serialization, task_options
@@ -14,7 +14,6 @@ from django_pgqueue.db.dependencies import reports
 from django_pgqueue.db.paused_queues import MAX_PROBE_INTERVAL_SECONDS
 from django_pgqueue.execution import connection_limit, logs, progress, query_cancel
 from django_pgqueue.management.commands.runworker import GRACE_SECONDS, RELOAD_GRACE_SECONDS
-from django_pgqueue.management.subcommands import show
 from django_pgqueue.messaging import broker, publishing
 from django_pgqueue.migrations import _locking
 from django_pgqueue.models import calls, search, slices
@@ -23,7 +22,7 @@ from django_pgqueue.worker.child import in_flight, lifecycle
 from django_pgqueue.worker.ipc import fork_server
 from django_pgqueue.worker.maintenance import pause_watcher
 from django_pgqueue.worker.slots import blocked_loop, interrupter, job, programs
-from django_pgqueue.worker.supervisor import hangs, listener, restarts, supervisor
+from django_pgqueue.worker.supervisor import hangs, restarts, supervisor
 from tests.support.documents import DOCS, rows
 
 LEASE_SECONDS = conf.Options().lease_seconds
@@ -59,7 +58,6 @@ JOBS = {
     "Progress message": [context.MAX_PROGRESS_MESSAGE_CHARS],
     "Interval between writes of progress": [progress.INTERVAL_SECONDS],
     "Entries in a job's history": [history.MAX_HISTORY_ENTRIES],
-    "Operator's name in the history": [history.MAX_OPERATOR_CHARS],
     "Attempts refunded for shutdowns or database faults": [finalize.MAX_REFUNDS],
     "Wait for a database connection": [connection_limit.WAIT_SECONDS],
     "Snoozes before the job fails": [outcomes.MAX_SNOOZES],
@@ -83,10 +81,10 @@ CLAIMS = {
     "Recovery delay after startup or an outage": [recovery_delay()],
 }
 EFFECTS = {
-    "Wait for an effect in progress elsewhere": [effects.WAIT_SECONDS],
-    "Duration of an effect outside a job": [recorded_effects.STANDALONE_TIMEOUT_SECONDS],
-    "Retries to record an outcome": [effects.RECORD_SECONDS],
-    "Retention of an effect": [recorded_effects.KEPT_SECONDS],
+    "Wait for an effect in progress elsewhere, before the job snoozes": [effects.WAIT_SECONDS],
+    "Duration of an effect outside a job, before its outcome is unknown": [recorded_effects.STANDALONE_TIMEOUT_SECONDS],
+    "Retries to record an outcome, before it is unknown": [effects.RECORD_SECONDS],
+    "Retention of an effect, from its start": [recorded_effects.KEPT_SECONDS / 86_400],
 }
 MESSAGES = {
     "Topic or header name": [conf.MAX_BROKER_NAME_BYTES],
@@ -104,7 +102,6 @@ CONNECTIONS = {
     "Wait for a response": [base.STATEMENT_TIMEOUT_SECONDS * connection.RESPONSE_TIMEOUT_FACTOR],
     "Connecting, across all hosts": [connection.MAX_CONNECT_SECONDS],
     "Reconnection delay": [reconnect.FIRST_PAUSE_SECONDS, reconnect.LONGEST_PAUSE_SECONDS],
-    "Listener liveness check": [listener.CHECK_SECONDS],
 }
 INTERRUPTIONS = {
     "Cancelling the task's query": [query_cancel.CANCEL_SECONDS],
@@ -125,13 +122,10 @@ CHILD_PROCESSES = {
     "Running without a supervisor": [LEASE_SECONDS / 3],
     "Restart delay": [restarts.FIRST_RESTART_PAUSE_SECONDS, restarts.LONGEST_RESTART_PAUSE_SECONDS],
     "Importing the project for `--preload`": [fork_server.LOAD_SECONDS],
-    "Wait for the fork server's reply": [fork_server.REPLY_SECONDS],
 }
 MIGRATIONS = {
     "Short request for a table lock": [_locking.SHORT_TRY_SECONDS],
     "Long request for a table lock": [_locking.LONG_TRY_SECONDS],
-    "Interval between long requests": [_locking.FIRST_PAUSE_SECONDS, _locking.LONGEST_PAUSE_SECONDS],
-    "Wait before `migrate` names the sessions in its way": [_locking.FIRST_REPORT_SECONDS],
     "Wait for a table lock, or for a transaction during an index build": [_locking.MAX_WAIT_SECONDS],
 }
 ADMIN = {
@@ -139,11 +133,8 @@ ADMIN = {
     "Jobs that an admin search reads before it offers the rest": [slices.SLICE_ROWS],
     "Stored size of arguments or metadata that lists show and searches read": [calls.PREVIEW_BYTES],
     "Matches of a text search that one admin action can change": [admin_jobs.MAX_CHANGED_MATCHES],
-    "Tasks on the Tasks page": [task_stats.SHOWN_TASKS],
-    "Groups on the Concurrency groups page": [groups.SHOWN_GROUPS],
     "Concurrency groups that the page examines before it takes a sample": [groups.LISTED_GROUPS],
     "Effects that one admin action answers": [MAX_ANSWERED],
-    "Dependencies or dependents that `pgqueue show` lists": [show.MAX_RELATED_JOBS],
 }
 
 

@@ -18,7 +18,7 @@ from django_pgqueue import JobResult, aonce, once, publish
 from django_pgqueue.compat import TaskResult
 from django_pgqueue.core.conf import Options
 from django_pgqueue.core.states import AttemptOutcome, Status
-from django_pgqueue.models import Job, JobQuerySet
+from django_pgqueue.models import Job, JobAttempt, JobQuerySet
 from django_pgqueue.schedules import schedule
 from django_pgqueue.tasks import Context, Task, task
 from django_pgqueue.testing import run_jobs
@@ -210,6 +210,22 @@ def test_permissions():
     }
 
 
+@pytest.mark.parametrize("model", [Job, JobAttempt])
+def test_documented_model_attributes_exist(model):
+    attributes = column(REFERENCE / "models.md", "Job attributes", f"`{model.__name__}`")
+
+    assert len(attributes) > 10
+    assert [name for name in attributes if not hasattr(model, name)] == []
+
+
+def test_kinds_of_problems():
+    sources = [*(PACKAGE / "problems").glob("*.py"), PACKAGE / "monitoring" / "doctor.py"]
+    kinds = {kind for path in sources for kind in re.findall(r'Problem\(\s*"(\w+)"', path.read_text())}
+    computed = {"overdue_recovery", "overdue_expiry", "overdue_pruning"}
+
+    assert set(names(section(DOCS / "operations" / "troubleshooting.md", "Problems"))) == kinds | computed
+
+
 def test_run_jobs_signature():
     documented = ast.parse(code(section(API, "Testing"))[0], mode="eval").body
 
@@ -273,7 +289,7 @@ def test_every_dependency_is_documented():
         *(name for extra in project["project"]["optional-dependencies"].values() for name in extra),
     ]
     packages = {re.match(r"[\w-]+", requirement)[0] for requirement in requirements} - {project["project"]["name"]}
-    text = (DOCS / "internals" / "dependencies.md").read_text()
+    text = (DOCS / "internals" / "packages.md").read_text()
 
     assert {name for name in packages if f"`{name}" not in text} == set()
 
