@@ -4,10 +4,10 @@ import json
 import logging
 import logging.config
 import re
-import sys
 import types
 from contextlib import suppress
 from datetime import timedelta
+from decimal import Decimal
 from functools import partial
 from io import BytesIO
 
@@ -15,18 +15,17 @@ import django
 import psycopg
 import pytest
 from django.core import mail
-from django.core.checks.registry import registry as check_registry
 from django.db import InternalError, OperationalError, connection, transaction
-from django.test.utils import isolate_apps
 from django.utils import timezone
 
-from django_pgqueue import registry
 from django_pgqueue.core.outcomes import Succeeded
 from django_pgqueue.execution import attempt
 from django_pgqueue.models import Job
 from django_pgqueue.testing import run_jobs
 from tests.support.app import tasks
 from tests.support.documents import DOCS, blocks
+from tests.support.examples import PACKAGE
+from tests.support.examples import shop as shop
 from tests.support.helpers import (
     InThread,
     claim_one,
@@ -39,57 +38,6 @@ from tests.support.helpers import (
 )
 
 pytestmark = pytest.mark.django_db(transaction=True)
-PACKAGE = "tests.support.app.shop"  # Tasks must be inside an installed app.
-
-
-class Payments(types.ModuleType):
-    """A fake payment provider that records its calls."""
-
-    def __init__(self):
-        super().__init__(f"{PACKAGE}.payments")
-        self.charged = []
-        self.gifts = []
-
-    def charge(self, cents, *, idempotency_key):
-        self.charged.append((cents, idempotency_key))
-        return len(self.charged)
-
-    def send_gift(self, order_id):
-        self.gifts.append(order_id)
-
-
-@pytest.fixture
-def shop(request, monkeypatch, settings):
-    """Build a package, and its tables, from the ``# shop/...`` blocks of the test class's document."""
-    if django.VERSION >= (6, 1):
-        settings.MAILERS = {"default": {"BACKEND": "django.core.mail.backends.locmem.EmailBackend"}}
-    monkeypatch.setattr(registry, "_found", {})
-    monkeypatch.setattr(check_registry, "deployment_checks", set(check_registry.deployment_checks))
-    monkeypatch.setenv("METRICS_TOKEN", "a long secret")
-    package = types.ModuleType(PACKAGE)
-    package.__path__ = []
-    package.payments = Payments()
-    files = {"payments": package.payments}
-    monkeypatch.setitem(sys.modules, PACKAGE, package)
-    with isolate_apps("tests.support.app") as apps:
-        for block in blocks(DOCS / request.cls.document, "python"):
-            if block.file_name is None:
-                continue
-            name = block.file_name.removeprefix("shop/").removesuffix(".py")
-            if name not in files:
-                files[name] = types.ModuleType(f"{PACKAGE}.{name}")
-                setattr(package, name, files[name])
-            monkeypatch.setitem(sys.modules, f"{PACKAGE}.{name}", files[name])
-            files[name].__package__ = PACKAGE
-            exec(compile(block.text, block.place, "exec"), vars(files[name]))
-        models = list(apps.get_models())
-        with connection.schema_editor() as editor:
-            for model in models:
-                editor.create_model(model)
-        yield package
-        with connection.schema_editor() as editor:
-            for model in reversed(models):
-                editor.delete_model(model)
 
 
 def run_twice(task, *args):
@@ -104,6 +52,98 @@ def run_twice(task, *args):
     second = next(result for result in run_jobs() if result.id == str(job_id))
     assert (second.status, second.attempts) == ("SUCCESSFUL", 2)
     return first.outcome.result, second.return_value
+
+
+def snippets(document):
+    """Return the Python blocks of *document* that belong to no file."""
+    return [block for block in blocks(DOCS / document, "python") if block.file_name is None]
+
+
+def run_snippet(block, names):
+    exec(compile(block.text, block.place, "exec"), names)
+
+
+ORDER_MODEL = """
+from django.db import models
+
+class Order(models.Model):
+    email = models.EmailField()
+    status = models.TextField()
+"""
+
+
+class TestEnqueuing:
+    document = "howto/enqueue.md"
+    given = (("models", ORDER_MODEL),)
+
+    def test_each_call_creates_the_job_that_it_describes(self, shop):
+        names = {**vars(shop.tasks), "Order": shop.models.Order}
+
+        for block in snippets(self.document)[:4]:
+            run_snippet(block, names)
+
+        plain, with_options, later, *many = Job.objects.order_by("pk")
+        assert (plain.args, plain.queue_name, plain.max_attempts) == ([names["order"].pk], "default", 5)
+        assert (with_options.timeout, with_options.max_attempts) == (30, 1)
+        assert round((later.available_at - later.created_at) / timedelta(minutes=1)) == 60
+        assert [(job.pk, job.arguments["order_id"]) for job in many] == list(
+            zip(names["job_ids"], [1, 2, 3], strict=True)
+        )
+
+    def test_the_result_keeps_its_type(self, shop, capsys):
+        enqueue, read, wait = snippets(self.document)[4:7]
+        names = dict(vars(shop.tasks))
+        run_snippet(enqueue, names)
+
+        run_jobs()
+        run_snippet(read, names)
+        run_snippet(wait, names)
+
+        assert read.text.endswith(f"# {capsys.readouterr().out}")
+        assert names["amount"] == Decimal(12)
+
+
+class TestQueues:
+    document = "howto/queues.md"
+
+    @pytest.fixture(autouse=True)
+    def _queues(self, settings):
+        names = {}
+        run_snippet(snippets(self.document)[0], names)
+        settings.TASKS = names["TASKS"]
+
+    def test_jobs_start_by_priority_across_queues(self, shop):
+        shop.tasks.send_newsletter.enqueue(1)
+        shop.tasks.send_password_reset.enqueue(1)
+        shop.tasks.build_report.enqueue("2026-02")
+        run_snippet(snippets(self.document)[1], dict(vars(shop.tasks)))
+
+        results = run_jobs(queue_names=["default", "email"])
+
+        assert [result.task.name for result in results] == ["build_report", "send_password_reset", "send_newsletter"]
+        assert Job.objects.get(status="pending").args == ["2026-02"]
+
+
+class TestAsync:
+    document = "howto/async.md"
+    given = (("models", ORDER_MODEL), ("carrier", "async def status_of(order): return 'delivered'"))
+
+    def test_the_task_saves_the_status(self, shop):
+        order = shop.models.Order.objects.create()
+        shop.tasks.check_delivery.enqueue(order.pk)
+
+        run_jobs(raise_errors=True)
+
+        assert shop.models.Order.objects.get().status == "delivered"
+
+
+class TestUniqueJobs:
+    document = "howto/unique-jobs.md"
+
+    def test_a_function_computes_the_key(self, shop):
+        emails = ["Ada@example.com", "ada@example.com", "bob@example.com"]
+
+        assert [shop.tasks.subscribe.enqueue(email).created for email in emails] == [True, False, True]
 
 
 class TestIdempotency:
@@ -158,6 +198,11 @@ class TestIdempotency:
 class TestRetries:
     document = "howto/retries.md"
 
+    def test_the_decorator_sets_the_attempts(self, shop):
+        shop.tasks.sync_prices.enqueue()
+
+        assert Job.objects.get().max_attempts == 10
+
     def test_backoff_function_retries_only_network_errors(self, shop):
         task_result = types.SimpleNamespace(attempts=2)
 
@@ -180,7 +225,7 @@ def test_logging_formatter_handles_records_with_and_without_a_job(caplog):
     for block in blocks(DOCS / "howto" / "logging.md", "python"):
         exec(compile(block.text, block.place, "exec"), settings)
     configurator = logging.config.DictConfigurator(settings["LOGGING"])
-    formatter = configurator.configure_formatter(configurator.config["formatters"]["jobs"])
+    formatter = configurator.configure_formatter(configurator.config["formatters"]["plain"])
     job_id = tasks.refuse_order.enqueue(1).id
 
     run_jobs()

@@ -6,9 +6,8 @@ from types import SimpleNamespace
 import pytest
 
 from django_pgqueue.testing import run_jobs
+from tests.support.examples import shop as shop
 from tests.support.helpers import make_due
-
-from .test_doc_examples import shop as shop
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

@@ -10,8 +10,8 @@ from django.db import transaction
 
 from django_pgqueue.schedules import declared
 from django_pgqueue.testing import assert_enqueued
-from tests.meta.test_doc_examples import shop  # noqa: F401 (a fixture)
 from tests.support.documents import DOCS, blocks
+from tests.support.examples import shop as shop
 
 
 @pytest.fixture(autouse=True)
@@ -24,7 +24,7 @@ class TestGuide:
     document = "howto/testing.md"
 
     @pytest.mark.system
-    def test_examples_pass(self, shop):  # noqa: F811
+    def test_examples_pass(self, shop):
         examples = [value for name, value in vars(shop.tests).items() if name.startswith("test_")]
         examples.append(async_to_sync(shop.tests.ReceiptTests().test_receipt))
         assert len(examples) == (DOCS / self.document).read_text().count("def test_")
@@ -35,7 +35,7 @@ class TestGuide:
                 example()
                 transaction.set_rollback(True)
 
-    def test_the_failure_message_is_as_shown(self, shop):  # noqa: F811
+    def test_the_failure_message_is_as_shown(self, shop):
         [shown] = blocks(DOCS / self.document, "text")
         shop.tasks.place_order(1, "ada@example.com")
 

@@ -1,0 +1,74 @@
+"""Import the files that a page of the documentation shows, so that tests can call them."""
+
+import sys
+import types
+
+import django
+import pytest
+from django.core.checks.registry import registry as check_registry
+from django.db import connection
+from django.test.utils import isolate_apps
+
+from django_pgqueue import registry
+from tests.support.documents import DOCS, blocks
+
+PACKAGE = "tests.support.app.shop"  # Tasks must be inside an installed app.
+
+
+class Payments(types.ModuleType):
+    """A fake payment provider that records its calls."""
+
+    def __init__(self):
+        super().__init__(f"{PACKAGE}.payments")
+        self.charged = []
+        self.gifts = []
+
+    def charge(self, cents, *, idempotency_key):
+        self.charged.append((cents, idempotency_key))
+        return len(self.charged)
+
+    def send_gift(self, order_id):
+        self.gifts.append(order_id)
+
+
+@pytest.fixture
+def shop(request, monkeypatch, settings):
+    """
+    Build a package, and its tables, from the ``# shop/...`` blocks of the test class's *document*.
+
+    The class's *given* has the name and the source of each module that the page leaves to the reader.
+    """
+    if django.VERSION >= (6, 1):
+        settings.MAILERS = {"default": {"BACKEND": "django.core.mail.backends.locmem.EmailBackend"}}
+    monkeypatch.setattr(registry, "_found", {})
+    monkeypatch.setattr(check_registry, "deployment_checks", set(check_registry.deployment_checks))
+    monkeypatch.setenv("METRICS_TOKEN", "a long secret")
+    package = types.ModuleType(PACKAGE)
+    package.__path__ = []
+    package.payments = Payments()
+    files = {"payments": package.payments}
+    monkeypatch.setitem(sys.modules, PACKAGE, package)
+    with isolate_apps("tests.support.app") as apps:
+        for name, text, place in _sources(request.cls):
+            if name not in files:
+                files[name] = types.ModuleType(f"{PACKAGE}.{name}")
+                setattr(package, name, files[name])
+            monkeypatch.setitem(sys.modules, f"{PACKAGE}.{name}", files[name])
+            files[name].__package__ = PACKAGE
+            exec(compile(text, place, "exec"), vars(files[name]))
+        models = list(apps.get_models())
+        with connection.schema_editor() as editor:
+            for model in models:
+                editor.create_model(model)
+        yield package
+        with connection.schema_editor() as editor:
+            for model in reversed(models):
+                editor.delete_model(model)
+
+
+def _sources(test_class):
+    for name, text in getattr(test_class, "given", ()):
+        yield name, text, f"{name}.py"
+    for block in blocks(DOCS / test_class.document, "python"):
+        if block.file_name:
+            yield block.file_name.removeprefix("shop/").removesuffix(".py"), block.text, block.place
