@@ -35,31 +35,24 @@ from .core import serialization
 from .core.conf import MAX_QUEUE_NAME_LENGTH, MAX_TASK_PATH_LENGTH, Options, backend_options, is_queue_name
 from .core.job_result import DependencyCounts
 from .core.keys import NO_KEYS, Keys, resolve_keys, validate_key
-from .core.lazy import LazyModule
 from .core.serialization import EncodedCall, NormalizedCall
 from .core.task_options import options_of
 from .core.text import short_repr
 from .db import actions
 from .db.base import is_schema_missing
+from .db.dependencies import enqueue as dependencies
+from .db.dependencies import reports
 from .db.enqueue import Inserted, NewJob, insert_job
 from .db.reconnect import migrate_command
 from .db.result_wait import why_waiting_is_endless
 from .exceptions import JobKeyHeld, UnknownDependency
-from .execution import middleware
+from .execution import middleware, results, tracing
 from .tasks import InvalidTaskOption, JobResult
 from .tasks import Task as OurTask
 
 if TYPE_CHECKING:
-    from .db.dependencies import enqueue as dependencies
-    from .db.dependencies import reports
-    from .execution import results, tracing
     from .models import Job
     from .models.managers import JobManager
-else:
-    dependencies = LazyModule("django_pgqueue.db.dependencies.enqueue")
-    reports = LazyModule("django_pgqueue.db.dependencies.reports")
-    results = LazyModule("django_pgqueue.execution.results")
-    tracing = LazyModule("django_pgqueue.execution.tracing")
 
 MAX_ID = 2**63 - 1
 MAX_VALIDATED_TASKS = 1_000  # size of the cache of validated tasks

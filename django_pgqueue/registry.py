@@ -23,7 +23,7 @@ from contextlib import contextmanager, suppress
 from importlib import import_module
 from importlib.util import resolve_name
 from pathlib import Path
-from typing import TYPE_CHECKING, Protocol, cast
+from typing import Protocol, cast
 
 from django.apps import AppConfig, apps
 from django.core.signals import setting_changed
@@ -32,13 +32,8 @@ from django.utils.module_loading import module_has_submodule
 
 from .compat import InvalidTask, Task
 from .core.errors import is_keyboard_interrupt
-from .core.lazy import LazyModule
+from .core.outcomes import ErrorRecord
 from .exceptions import Interruption, PgQueueError
-
-if TYPE_CHECKING:
-    from .core import outcomes
-else:
-    outcomes = LazyModule("django_pgqueue.core.outcomes")
 
 logger = logging.getLogger("django_pgqueue")
 
@@ -120,7 +115,7 @@ def _importing(task_path: str) -> Iterator[None]:
     except BaseException as error:  # Rust extensions raise their own BaseException
         if _is_interruption(error):
             raise
-        cause = outcomes.ErrorRecord.of(error).summary
+        cause = ErrorRecord.of(error).summary
         raise UnknownTask(f"The module of {task_path!r} cannot be imported: {cause}") from error
 
 
@@ -207,7 +202,7 @@ def import_task_modules() -> bool:
     """Import the tasks of each app. Log failures, and return whether all imports succeeded."""
     errors = import_errors()
     for name, error in errors.items():
-        summary = outcomes.ErrorRecord.of(error).summary
+        summary = ErrorRecord.of(error).summary
         text = "The tasks of %s cannot be imported, so their schedules do not run: %s"
         logger.error(text, name, summary, exc_info=error)
     return not errors

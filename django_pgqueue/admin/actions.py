@@ -11,7 +11,7 @@ Permissions are checked both when an action is offered and when it is submitted.
 
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, TypeVar, cast
 
 from django import forms
 from django.contrib import admin, messages
@@ -31,7 +31,6 @@ from django.views.decorators.debug import sensitive_post_parameters
 
 from django_pgqueue.backend import our_backends
 from django_pgqueue.core.formatting import AtLeast
-from django_pgqueue.core.lazy import LazyModule
 from django_pgqueue.exceptions import JobBusy, JobKeyHeld
 from django_pgqueue.models import Job
 from django_pgqueue.models.calls import call_of
@@ -40,6 +39,7 @@ from django_pgqueue.models.effects import holding_effect
 from django_pgqueue.models.managers import Changed, JobQuerySet
 from django_pgqueue.models.slices import has_id
 
+from . import job_detail
 from .action_forms import ActionForm, EditForm, MoveForm, RequeueForm
 from .action_labels import (
     ACTIONS,
@@ -65,11 +65,6 @@ from .changelist import JobChangeList, count_in
 from .display import seconds_between
 from .history import log_many
 from .readonly import ReadOnlyAdmin
-
-if TYPE_CHECKING:
-    from . import job_detail
-else:
-    job_detail = LazyModule("django_pgqueue.admin.job_detail", for_tasks=False)
 
 CONFIRMATION_THRESHOLD = 20  # more selected jobs than this require confirmation
 ACTION_FIELDS = ("action", "CHANGE_FORM-action")  # in the change list, and on the job page (Django 6.1+)

@@ -11,7 +11,7 @@ page does.
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from django.contrib import admin
 from django.db import connections, models
@@ -22,8 +22,8 @@ from django.utils.translation import gettext_lazy as _
 
 from django_pgqueue import registry
 from django_pgqueue.backend import our_backends
-from django_pgqueue.core.lazy import LazyModule
 from django_pgqueue.core.states import Status
+from django_pgqueue.db import scan
 from django_pgqueue.db.base import Connection, fetch
 from django_pgqueue.models import Job, slices
 from django_pgqueue.models.dependencies import dependencies_of, dependents_of
@@ -31,14 +31,7 @@ from django_pgqueue.models.search import is_id
 from django_pgqueue.models.statuses import STATES, IndexRange, in_any, index_ranges
 from django_pgqueue.models.task_paths import task_paths
 
-if TYPE_CHECKING:
-    from django_pgqueue.db import scan
-
-    from . import dead_letters
-else:
-    scan = LazyModule("django_pgqueue.db.scan", for_tasks=False)
-    dead_letters = LazyModule("django_pgqueue.admin.dead_letters", for_tasks=False)
-
+from . import dead_letters
 
 MAX_STORED_TASKS = 1_000
 OUT_OF_ORDER_ROWS = 1_000  # margin for concurrent inserts, whose IDs may be out of order

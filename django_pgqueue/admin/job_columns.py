@@ -3,7 +3,6 @@
 from collections.abc import Iterator
 from datetime import datetime
 from itertools import islice
-from typing import TYPE_CHECKING
 
 from django.contrib import admin
 from django.utils import timezone
@@ -13,22 +12,15 @@ from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
 from django_pgqueue.core.formatting import format_duration
-from django_pgqueue.core.lazy import LazyModule
 from django_pgqueue.core.queues import worker_name_from_owner
 from django_pgqueue.core.states import STATUS_TIME_FIELDS, WAITING, Status
 from django_pgqueue.models import Job
 from django_pgqueue.models.calls import Call, call_of, format_value
+from django_pgqueue.monitoring import wait_reasons
 
+from . import job_summary
 from .display import datetime_html, json_html, relative_time, status_html
 from .readonly import ReadOnlyAdmin
-
-if TYPE_CHECKING:
-    from django_pgqueue.monitoring import wait_reasons
-
-    from . import job_summary
-else:
-    wait_reasons = LazyModule("django_pgqueue.monitoring.wait_reasons", for_tasks=False)
-    job_summary = LazyModule("django_pgqueue.admin.job_summary", for_tasks=False)
 
 SHOWN_ERROR_CHARS = 80
 SHOWN_ARGUMENT_CHARS = 100

@@ -5,7 +5,7 @@ The view permission shows everything about a job except its secrets. Jobs cannot
 the actions in `admin.actions`.
 """
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from django.contrib import admin, messages
 from django.contrib.admin.views.main import PAGE_VAR, SEARCH_VAR, ChangeList
@@ -21,7 +21,6 @@ from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
 from django_pgqueue.core.formatting import format_count
-from django_pgqueue.core.lazy import LazyModule
 from django_pgqueue.core.states import LIVE, WAITING, Status
 from django_pgqueue.exceptions import NoStack
 from django_pgqueue.models import Job
@@ -30,22 +29,12 @@ from django_pgqueue.models.search import GROUP_PREFIX, Search
 from django_pgqueue.models.slices import SearchResult, has_id
 from django_pgqueue.models.statuses import stored_statuses
 
-from . import filters, paused_queues
+from . import dead_letters, filters, groups, job_detail, job_summary, paused_queues, task_stats, tracebacks
 from .action_labels import ACTIONS, CANCEL, DISCARD, HOLD, MOVE, REQUEUE, RUN_NOW, TOO_MANY_MATCHES, UNHOLD
 from .actions import JobActionsAdmin, selects_across
 from .changelist import EVERYWHERE_VAR, Access, CappedPaginator, JobChangeList, access_for, pinned_job_ids
 from .display import status_html
 from .job_columns import JobColumnsAdmin
-
-if TYPE_CHECKING:
-    from . import dead_letters, groups, job_detail, job_summary, task_stats, tracebacks
-else:
-    dead_letters = LazyModule("django_pgqueue.admin.dead_letters", for_tasks=False)
-    groups = LazyModule("django_pgqueue.admin.groups", for_tasks=False)
-    job_detail = LazyModule("django_pgqueue.admin.job_detail", for_tasks=False)
-    job_summary = LazyModule("django_pgqueue.admin.job_summary", for_tasks=False)
-    task_stats = LazyModule("django_pgqueue.admin.task_stats", for_tasks=False)
-    tracebacks = LazyModule("django_pgqueue.admin.tracebacks", for_tasks=False)
 
 MAX_CHANGED_MATCHES = 100_000  # of a text search, whose IDs are sent with each batch
 MATCHES = "pgqueue_matches"  # the request's attribute for the result of its text search

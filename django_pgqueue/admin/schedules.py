@@ -8,7 +8,7 @@ The admin never writes a schedule's progress, and saves only the fields that the
 """
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from django.contrib import admin, messages
 from django.core.exceptions import PermissionDenied
@@ -22,18 +22,13 @@ from django.utils.text import capfirst
 from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
-from django_pgqueue.core.lazy import LazyModule
 from django_pgqueue.core.states import Status
 from django_pgqueue.models import Job, Schedule
 
+from . import job_detail
 from .display import Fact, badge, datetime_html, json_html, relative_time
 from .readonly import ReadOnlyAdmin
 from .schedule_form import ScheduleForm
-
-if TYPE_CHECKING:
-    from . import job_detail
-else:
-    job_detail = LazyModule("django_pgqueue.admin.job_detail", for_tasks=False)
 
 SHOWN_RUNS = 10
 

@@ -5,7 +5,7 @@ The job stores the trace context of its enqueue, so its attempts belong to the t
 whichever process they run.
 
 The project's samplers, propagators and span processors are called from here. Their exceptions are logged and only cost
-the span.
+the span. OpenTelemetry is optional, so each function imports what it uses.
 """
 
 import json
@@ -18,18 +18,10 @@ from functools import cache
 from typing import TYPE_CHECKING, Any
 
 from django_pgqueue.core.errors import get_class_path
-from django_pgqueue.core.lazy import LazyModule
-from django_pgqueue.core.outcomes import Failed, Outcome, Retried
+from django_pgqueue.core.outcomes import ClaimedJob, Failed, Outcome, Retried
 
 if TYPE_CHECKING:
-    from opentelemetry import propagate, trace
-    from opentelemetry.trace.propagation import tracecontext
-
-    from django_pgqueue.core.outcomes import ClaimedJob
-else:  # an optional dependency, used only if `is_enabled`
-    propagate = LazyModule("opentelemetry.propagate", for_tasks=False)
-    trace = LazyModule("opentelemetry.trace", for_tasks=False)
-    tracecontext = LazyModule("opentelemetry.trace.propagation.tracecontext", for_tasks=False)
+    from opentelemetry.trace import Span, Tracer
 
 logger = logging.getLogger("django_pgqueue")
 
@@ -43,21 +35,27 @@ def is_enabled() -> bool:
     if "opentelemetry.trace" not in sys.modules and "OTEL_PYTHON_TRACER_PROVIDER" not in os.environ:
         return False  # these are the only ways to configure one
     try:
+        from opentelemetry import trace
+
         return not isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider)
     except ImportError:
         return False
 
 
 @cache
-def _tracer() -> "trace.Tracer":
+def _tracer() -> "Tracer":
+    from opentelemetry import trace
+
     return trace.get_tracer("django_pgqueue")
 
 
 @contextmanager
 def enqueueing(task_path: str, queue_name: str) -> Iterator[str | None]:
     """Create the span of an enqueue. Yield the trace context to store in the job, or ``None`` if there is none."""
+    from opentelemetry.trace import SpanKind
+
     attributes = _attributes(task_path, queue_name, "send", "enqueue")
-    with _current_span(f"enqueue {task_path}", None, kind=trace.SpanKind.PRODUCER, attributes=attributes) as span:
+    with _current_span(f"enqueue {task_path}", None, kind=SpanKind.PRODUCER, attributes=attributes) as span:
         try:
             yield _serialize_context()
         except Exception as error:
@@ -71,13 +69,17 @@ def headers() -> dict[str, str]:
     carrier: dict[str, str] = {}
     if is_enabled():
         with _log_errors():
-            tracecontext.TraceContextTextMapPropagator().inject(carrier)
+            from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
+
+            TraceContextTextMapPropagator().inject(carrier)
     return carrier
 
 
 def _serialize_context() -> str | None:
     carrier: dict[str, str] = {}
     with _log_errors():
+        from opentelemetry import propagate  # raises if OTEL_PROPAGATORS is invalid
+
         propagate.inject(carrier)
     if len(context := json.dumps(carrier)) > MAX_CONTEXT_CHARS:
         context = json.dumps({name: value for name, value in carrier.items() if name == "traceparent"})
@@ -87,23 +89,27 @@ def _serialize_context() -> str | None:
 class RunSpan:
     """The span of an attempt."""
 
-    def __init__(self, span: "trace.Span") -> None:
+    def __init__(self, span: "Span") -> None:
         self._span = span
 
     def end_with(self, outcome: Outcome, error: BaseException | None) -> None:
         """Record the attempt's outcome. *error* is the exception that was raised, if any."""
+        from opentelemetry.trace import StatusCode
+
         with _log_errors():
             self._span.set_attribute("pgqueue.outcome", type(outcome).__name__.lower())
             if isinstance(outcome, Retried | Failed):
                 self._span.set_attribute("error.type", outcome.error.class_path.removeprefix("builtins."))
                 if error is not None:
                     self._span.record_exception(error)
-                self._span.set_status(trace.StatusCode.ERROR, outcome.error.summary)
+                self._span.set_status(StatusCode.ERROR, outcome.error.summary)
 
 
 @contextmanager
-def running(job: "ClaimedJob") -> Iterator[RunSpan]:
+def running(job: ClaimedJob) -> Iterator[RunSpan]:
     """Create the span of an attempt of *job*."""
+    from opentelemetry.trace import SpanKind
+
     attributes: dict[str, str | int] = {
         **_attributes(job.task_path, job.queue_name, "process", "run"),
         "messaging.message.id": str(job.id),
@@ -111,14 +117,18 @@ def running(job: "ClaimedJob") -> Iterator[RunSpan]:
     }
     context = None
     with _log_errors():
+        from opentelemetry import propagate
+
         context = propagate.extract(_parse_context(job.trace))
-    with _current_span(f"run {job.task_path}", context, kind=trace.SpanKind.CONSUMER, attributes=attributes) as span:
+    with _current_span(f"run {job.task_path}", context, kind=SpanKind.CONSUMER, attributes=attributes) as span:
         yield RunSpan(span)
 
 
 @contextmanager
-def _current_span(name: str, context: Any, **options: Any) -> Iterator["trace.Span"]:
+def _current_span(name: str, context: Any, **options: Any) -> Iterator["Span"]:
     """Start a span and make it current for the block. Fall back to a no-op span if starting it fails."""
+    from opentelemetry import trace
+
     span = trace.NoOpTracer().start_span(name, context)
     with _log_errors():
         span = _tracer().start_span(name, context, **options)

@@ -1,22 +1,15 @@
 """Which jobs wait for which. See `db.dependencies.checks`."""
 
-from typing import TYPE_CHECKING
-
 from django.db import connections, models
 from django.utils.translation import gettext_lazy as _
 
 from django_pgqueue.core.job_result import DependencyCounts
-from django_pgqueue.core.lazy import LazyModule
 from django_pgqueue.core.states import Status
+from django_pgqueue.db.dependencies import reports
 from django_pgqueue.functions import ClockTimestamp, RandomUUID
 
 from .jobs import Job
 from .managers import JobQuerySet, QueueQuerySet, database_of
-
-if TYPE_CHECKING:
-    from django_pgqueue.db.dependencies import reports
-else:
-    reports = LazyModule("django_pgqueue.db.dependencies.reports")
 
 
 class JobDependency(models.Model):

@@ -4,7 +4,7 @@ import json
 from collections.abc import Iterable
 from datetime import timedelta
 from itertools import chain
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from django.db import connections, models, transaction
 from django.db.models import Q
@@ -12,23 +12,15 @@ from django.db.models.expressions import RawSQL
 from django.utils.translation import gettext_lazy as _
 from django.utils.translation import pgettext_lazy
 
+from django_pgqueue.core import masking
 from django_pgqueue.core.conf import MAX_JOB_KEY_LENGTH
-from django_pgqueue.core.lazy import LazyModule
 from django_pgqueue.core.states import Status
+from django_pgqueue.db import effects
 from django_pgqueue.functions import ClockTimestamp
 
+from . import calls
 from .databases import QueueQuerySet, database_of
 from .jobs import Job
-
-if TYPE_CHECKING:
-    from django_pgqueue.core import masking
-    from django_pgqueue.db import effects
-
-    from . import calls
-else:
-    masking = LazyModule("django_pgqueue.core.masking")
-    effects = LazyModule("django_pgqueue.db.effects")
-    calls = LazyModule("django_pgqueue.models.calls")
 
 
 class EffectStatus(models.TextChoices):

@@ -17,36 +17,20 @@ from django.db.utils import IntegrityError, OperationalError
 from django_pgqueue.compat import alters_data
 from django_pgqueue.core.conf import Notify
 from django_pgqueue.core.keys import Keys
-from django_pgqueue.core.lazy import LazyModule
+from django_pgqueue.core.outcomes import Claim, ClaimedJob, FinalizeResult, Outcome, Released
 from django_pgqueue.core.parsing import MAX_SECONDS, Duration, parse_duration
 from django_pgqueue.core.serialization import EncodedCall
-from django_pgqueue.db import actions
+from django_pgqueue.db import actions, finalize, leases, pruning
 from django_pgqueue.db import enqueue as enqueueing
 from django_pgqueue.db.base import ERRORS, PLANNER_SETTINGS_SQL, execute, is_lock_conflict, is_refusal
 from django_pgqueue.db.batches import bounded_waits
+from django_pgqueue.db.claim import scan_and_claim
+from django_pgqueue.db.limits import admission, offers
 from django_pgqueue.exceptions import JobBusy, JobKeyHeld
 
+from . import stats
 from .databases import M, QueueQuerySet, database_of, jobs_database, our_backends
 from .querysets import Changed, JobQuerySet, is_conflict
-
-if TYPE_CHECKING:
-    from django_pgqueue.core import outcomes as claim_outcomes
-    from django_pgqueue.core.outcomes import Claim, FinalizeResult, Outcome
-    from django_pgqueue.db import claim as claiming
-    from django_pgqueue.db import finalize, leases, pruning
-    from django_pgqueue.db.limits import admission, offers
-
-    from . import stats
-    from .stats import Stats
-else:
-    claim_outcomes = LazyModule("django_pgqueue.core.outcomes")
-    claiming = LazyModule("django_pgqueue.db.claim")
-    finalize = LazyModule("django_pgqueue.db.finalize")
-    leases = LazyModule("django_pgqueue.db.leases")
-    pruning = LazyModule("django_pgqueue.db.pruning")
-    admission = LazyModule("django_pgqueue.db.limits.admission")
-    offers = LazyModule("django_pgqueue.db.limits.offers")
-    stats = LazyModule("django_pgqueue.models.stats")
 
 __all__ = ["Changed", "JobManager", "JobQuerySet", "QueueQuerySet", "database_of", "jobs_database"]
 
@@ -73,7 +57,7 @@ class JobManager(_JobManagerBase[M]):
     @alters_data
     def claim(
         self, owner: str, limit: int = 1, *, queue_names: Sequence[str] | None = None, lease_seconds: Duration = 60
-    ) -> list[claiming.ClaimedJob]:
+    ) -> list[ClaimedJob]:
         """
         Claim up to *limit* due jobs for *owner*, from all queues or from *queue_names*. Finish each with `settle`::
 
@@ -107,7 +91,7 @@ class JobManager(_JobManagerBase[M]):
         while True:
             with self._transaction() as connection:  # one per batch, because checks lock their groups
                 if admission.admit(connection).next_check_in > 0:
-                    return claiming.scan_and_claim(connection, queue_names, owner, limit, seconds)
+                    return scan_and_claim(connection, queue_names, owner, limit, seconds)
 
     @alters_data
     def settle(self, outcomes: Sequence[Outcome]) -> FinalizeResult:
@@ -137,7 +121,7 @@ class JobManager(_JobManagerBase[M]):
     @alters_data
     def release(self, claims: Sequence[Claim]) -> FinalizeResult:
         """Release *claims* whose tasks haven't started. The jobs become pending, and their attempts are refunded."""
-        return self.settle([claim_outcomes.Released(claim) for claim in claims])
+        return self.settle([Released(claim) for claim in claims])
 
     @alters_data
     def recover(self, limit: int = 500) -> list[leases.Recovered]:
@@ -194,7 +178,7 @@ class JobManager(_JobManagerBase[M]):
                     return held
                 transaction.set_rollback(True, using=self._alias)  # to the savepoint, which releases all keys
 
-    def stats(self, hours: int = 1) -> Stats:
+    def stats(self, hours: int = 1) -> stats.Stats:
         """
         Return the current state of the queues, and the statistics of the last *hours*, from 1 to 672.
 

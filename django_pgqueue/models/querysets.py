@@ -3,7 +3,7 @@
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, Self
+from typing import Any, NamedTuple, Self
 
 from django.db import connections, models, transaction
 from django.db.models import OuterRef, Subquery
@@ -13,21 +13,14 @@ from django_pgqueue import registry
 from django_pgqueue.compat import Task, alters_data
 from django_pgqueue.core.conf import MAX_QUEUE_NAME_LENGTH, is_queue_name
 from django_pgqueue.core.edits import Edit
-from django_pgqueue.core.lazy import LazyModule
 from django_pgqueue.core.parsing import MAX_SECONDS, Duration, parse_duration, parse_integer, parse_status
 from django_pgqueue.core.states import FINISHED, LIVE, Status
-from django_pgqueue.db import actions
+from django_pgqueue.db import actions, edits, pruning
 from django_pgqueue.db.base import execute, fetch, is_lock_conflict, sqlstate_of
 from django_pgqueue.db.batches import bounded_waits
 
 from .databases import M, QueueQuerySet, jobs_database, our_backends
 from .task_paths import task_paths
-
-if TYPE_CHECKING:
-    from django_pgqueue.db import edits, pruning
-else:
-    edits = LazyModule("django_pgqueue.db.edits")
-    pruning = LazyModule("django_pgqueue.db.pruning")
 
 BATCH_ROWS = 1_000  # how many jobs an action changes in one transaction
 
@@ -362,7 +355,7 @@ class JobQuerySet(QueueQuerySet[M]):
 
 def editor_for(
     changes: Mapping[str, Any] | None, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None
-) -> "edits.Editor":
+) -> edits.Editor:
     """Validate the arguments of ``edit_and_requeue()``."""
     max_bytes = {backend.alias: backend.settings.max_json_bytes for backend in our_backends()}
     return edits.Editor(Edit(changes, args, kwargs), max_bytes)

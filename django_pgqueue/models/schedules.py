@@ -8,7 +8,7 @@ admin form saves the values that it was opened with, and would overwrite the tim
 import json
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime, tzinfo
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
 
 from django.core.validators import MinValueValidator
 from django.db import connections, models, transaction
@@ -20,7 +20,6 @@ from django_pgqueue import registry
 from django_pgqueue.compat import Task, alters_data
 from django_pgqueue.core.conf import MAX_QUEUE_NAME_LENGTH, MAX_TASK_PATH_LENGTH, shared_notify_mode
 from django_pgqueue.core.keys import Keys
-from django_pgqueue.core.lazy import LazyModule
 from django_pgqueue.core.parsing import Duration, parse_boolean, parse_choice
 from django_pgqueue.core.scheduled_calls import MAX_ARGUMENT_LENGTH
 from django_pgqueue.db.base import fetch
@@ -28,12 +27,8 @@ from django_pgqueue.db.enqueue import Inserted, NewJob, insert_job
 from django_pgqueue.functions import ClockTimestamp
 from django_pgqueue.schedules import MAX_EXPRESSION_LENGTH, Missed, Skipped, Timing, check_name, job_columns
 
+from . import calls
 from .managers import QueueQuerySet, database_of
-
-if TYPE_CHECKING:
-    from . import calls
-else:
-    calls = LazyModule("django_pgqueue.models.calls")
 
 
 class Schedule(models.Model):
@@ -158,7 +153,7 @@ class Schedule(models.Model):
         return self.keys if isinstance(self.keys, dict) else {}
 
     @property
-    def masked_call(self) -> "calls.Call":
+    def masked_call(self) -> calls.Call:
         """The call as people may see it. Its values are plain JSON."""
         return calls.Call(self.task_path, self.args, self.kwargs, metadata=self.job_options.get("metadata"))
 

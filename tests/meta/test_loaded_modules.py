@@ -1,4 +1,4 @@
-"""Each process loads only what it needs, and a worker loads all of that when it starts. See `core.lazy`."""
+"""Each process loads only what it needs, and a worker loads all of that when it starts."""
 
 import json
 import logging
@@ -8,8 +8,6 @@ from fnmatch import fnmatch
 
 import pytest
 
-import django_pgqueue
-from django_pgqueue.core.lazy import LazyModule
 from tests.meta.test_architecture import PACKAGE, inside
 from tests.support.helpers import worker_config
 
@@ -52,10 +50,7 @@ from django_pgqueue.worker.child.project import Handover, WorkerConfig, set_up_p
 set_up_project(WorkerConfig.from_json(sys.argv[1]), None, None, Handover("", False, "it is a test"))
 note()
 """
-ON_DEMAND = """
-    worker* problems* monitoring* testing* messaging* effects core.outcomes execution.attempt execution.tracing
-    db.claim db.finalize db.leases db.health db.statistics db.limits* db.dependencies*
-"""
+ON_DEMAND = ["worker*", "testing*", "execution.attempt", "messaging.broker", "admin.overview", "monitoring.doctor"]
 
 
 def loaded_by(code, *arguments):
@@ -82,9 +77,9 @@ def command():
     return dict(zip(["plain", "with admin", "supervisor"], loaded_by(COMMAND), strict=True))
 
 
-@pytest.mark.parametrize(("project", "most"), [("plain", 72), ("with admin", 97)])
-def test_setup_and_system_checks_load_nothing_for_workers_pages_or_diagnosis(command, project, most):
-    assert ours(command[project], ON_DEMAND.split()) == []
+@pytest.mark.parametrize(("project", "most"), [("plain", 125), ("with admin", 172)])
+def test_setup_and_system_checks_load_no_worker_and_no_optional_package(command, project, most):
+    assert ours(command[project], ON_DEMAND) == []
     assert {"opentelemetry", "kombu", "prometheus_client"} & command[project] == set()
     assert len(ours(command[project])) <= most
 
@@ -93,7 +88,7 @@ def test_the_supervisor_loads_all_that_it_can_reach_and_nothing_that_runs_tasks(
     needed = reachable_from("worker.supervisor.supervisor") - command["supervisor"]
 
     assert needed <= {f"{PACKAGE}.worker.ipc.fork_server"}  # with --preload, before the first child starts
-    unused = ["worker.child*", "worker.slots*", "execution.attempt", "testing*", "problems*", "messaging*"]
+    unused = ["worker.child*", "worker.slots*", "execution.attempt", "testing*", "messaging.broker"]
     assert ours(command["supervisor"], unused) == []
 
 
@@ -102,17 +97,3 @@ def test_a_child_loads_all_that_it_or_a_task_can_reach():
 
     assert reachable_from("", "models", "worker.child.main") - loaded == set()
     assert "opentelemetry" not in loaded
-
-
-def test_lazy_names_of_the_package_behave_like_the_others():
-    assert set(django_pgqueue.__all__) <= set(dir(django_pgqueue))
-    assert all(getattr(django_pgqueue, name).__name__ == name for name in django_pgqueue.__all__)
-    assert not hasattr(django_pgqueue, "missing")
-
-
-def test_inspecting_a_lazy_module_does_not_import_it():
-    module = LazyModule("missing", for_tasks=False)
-
-    assert not hasattr(module, "__wrapped__")
-    with pytest.raises(ModuleNotFoundError):
-        module.function()

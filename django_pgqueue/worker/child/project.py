@@ -10,7 +10,6 @@ from importlib.util import find_spec
 from typing import Any, cast
 
 from django_pgqueue.compat import task_backends
-from django_pgqueue.core import lazy
 from django_pgqueue.core.outcomes import ErrorRecord
 from django_pgqueue.db.base import may_reach_standby
 from django_pgqueue.db.connection import disable_django_pools
@@ -47,7 +46,7 @@ def set_up_project(
             _set_up_django()
         elif reason := _try_to_set_up(project):
             relaunch(project.command, reason)
-    _import_lazy_modules(config)
+    _import_optional_packages(config)
     _adapt_databases(config)
     configure_logging(config.log_level)
     if handover is not None:
@@ -90,9 +89,13 @@ def _set_up_django() -> None:
     django.setup()
 
 
-def _import_lazy_modules(config: WorkerConfig) -> None:
-    """Import now what other processes import on first use; see `core.lazy`."""
-    lazy.load_for_tasks()
+def _import_optional_packages(config: WorkerConfig) -> None:
+    """
+    Import now what other processes import on first use.
+
+    A worker must not import while it runs: a deploy may have replaced the files, and an interrupted import leaves a
+    module incomplete.
+    """
     if "opentelemetry.trace" in sys.modules:
         with suppress(Exception):  # the first span logs the error
             import_module("opentelemetry.propagate")
