@@ -5,7 +5,10 @@ import sys
 from collections import Counter
 from unittest import mock
 
+import psycopg
 import pytest
+
+pytest.register_assert_rewrite("tests.support.dispatchers", "tests.support.keys_machine", "tests.support.old_workers")
 
 # Their system tests depend on the version of PostgreSQL or Django, or start children in different ways.
 VERSION_TESTS = (
@@ -246,6 +249,14 @@ def make_slots(caplog):
     for slots, claim_table in made:
         slots.stop()
         claim_table.close()
+
+
+@pytest.fixture(params=["", "before libpq 17"])
+def libpq(request, monkeypatch):
+    """Before libpq 17, psycopg's cancel() would block all threads while the network is down, so it is not used."""
+    if request.param:
+        monkeypatch.setitem(psycopg.capabilities._cache, "Connection.cancel_safe()", "libpq is too old")
+        monkeypatch.setattr(psycopg.Connection, "cancel", lambda connection: pytest.fail("this may block for long"))
 
 
 @pytest.fixture(scope="module")

@@ -9,8 +9,12 @@ from hypothesis import HealthCheck, Phase, settings
 from hypothesis.stateful import invariant, run_state_machine_as_test
 
 from django_pgqueue.models.statuses import STATES, in_any, index_ranges
-from tests.db.limits.test_state_machine import ALIAS, KeysMachine, connection  # noqa: F401
 from tests.support.admin_pages import LIST, shown_ids, text_of
+from tests.support.keys_machine import (
+    ALIAS,
+    KeysMachine,
+)
+from tests.support.keys_machine import connection as connection
 
 pytestmark = [pytest.mark.system, pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("in_english")]
 
@@ -59,7 +63,7 @@ class AdminMachine(KeysMachine):
         return shown_ids(self.client.get(url))
 
 
-def test_counts_and_tabs_match_their_lists(connection, admin):  # noqa: F811
+def test_counts_and_tabs_match_their_lists(connection, admin):
     seen = set()
 
     run_state_machine_as_test(

@@ -9,9 +9,9 @@ from django.urls import reverse
 from django_pgqueue import once
 from django_pgqueue.db.effects import Execution, begin
 from django_pgqueue.models import Effect, Job
-from tests.api.test_effects import Gateway, run_attempt, run_next_attempt
 from tests.support import admin_pages
 from tests.support.admin_pages import messages_of, text_of
+from tests.support.effects import Gateway, run_attempt, run_next_attempt
 from tests.support.helpers import row
 
 LIST = reverse("admin:django_pgqueue_effect_changelist")

@@ -17,19 +17,21 @@ from django.utils import timezone
 from django_pgqueue.admin.periods import quarters_of_day
 from django_pgqueue.admin.schedules import ScheduleAdmin
 from django_pgqueue.db.paused_queues import BY_OUTAGE
-from django_pgqueue.models import Job, Pause, Schedule, Worker
-from tests.models.test_stats import append
-from tests.support.admin_pages import make_attempt, make_job, make_jobs, rows_of, text_of, without_tags
+from django_pgqueue.models import Job, Pause, Schedule
+from tests.support.admin_pages import (
+    OVERVIEW,
+    make_attempt,
+    make_job,
+    make_jobs,
+    numbers_of,
+    rows_of,
+    text_of,
+    without_tags,
+)
 from tests.support.helpers import backend, here
-
-OVERVIEW = "/admin/django_pgqueue/"
+from tests.support.monitoring import append, make_worker
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("in_english")]
-
-
-def make_worker(name="web-1", **columns):
-    defaults = {"hostname": name, "process_id": 1, "backend": "default", "queues": "*", "concurrency": 4}
-    return Worker.objects.create(name=name, **defaults | {"is_claiming": True} | columns)
 
 
 def test_page_shows_problem_with_link_to_its_jobs(admin):
@@ -252,11 +254,6 @@ def test_due_jobs_are_counted_only_once(admin):
 
     assert "7 jobs are waiting" in page
     assert not any("due.jobs" in statement["sql"] for statement in statements)
-
-
-def numbers_of(page):
-    [numbers] = re.findall(r'<dl class="pgqueue-numbers">.*?</dl>', page, re.S)
-    return [without_tags(each) for each in re.findall(r"<div.*?</div>", numbers, re.S)]
 
 
 def test_key_numbers_sum_the_queues(admin):

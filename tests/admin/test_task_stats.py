@@ -12,9 +12,9 @@ from django.test.utils import CaptureQueriesContext
 from django_pgqueue.admin import task_stats
 from django_pgqueue.core.counters import OTHERS, TaskCounters
 from django_pgqueue.models import Figures
-from tests.models.test_stats import append, fail
 from tests.support.admin_pages import LIST, make_job, rows_of, shown_ids, text_of
 from tests.support.helpers import second_connection, sql
+from tests.support.monitoring import append, fail
 
 TASKS = f"{LIST}tasks/"
 

@@ -8,8 +8,7 @@ from django.utils import timezone
 from django_pgqueue.models import Worker
 from tests.support.admin_pages import history, make_job, messages_of, text_of, without_tags
 from tests.support.helpers import second_connection, sql
-
-from .test_overview import make_worker
+from tests.support.monitoring import make_worker
 
 WORKERS = "/admin/django_pgqueue/worker/"
 

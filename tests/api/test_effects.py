@@ -23,6 +23,8 @@ from django_pgqueue.models import Effect, Job
 from django_pgqueue.testing import run_jobs
 from tests.support.app import tasks
 from tests.support.app.models import Mark
+from tests.support.effects import Gateway, effect_status, run_attempt, run_next_attempt
+from tests.support.event_loop import submit as submit_async
 from tests.support.helpers import (
     PATIENCE_SECONDS,
     InThread,
@@ -38,45 +40,8 @@ from tests.support.helpers import (
     wait_until,
 )
 from tests.support.slots import ended, submit
-from tests.worker.slots.test_event_loop import submit as submit_async
 
 committing = pytest.mark.django_db(transaction=True)
-
-
-class Gateway:
-    """A fake payment gateway that counts calls and returns or raises the given answers."""
-
-    def __init__(self, *answers):
-        self.calls = 0
-        self._answers = list(answers)
-
-    def charge(self, cents=4200):
-        self.calls += 1
-        answer = self._answers.pop(0) if self._answers else {"id": self.calls, "cents": cents}
-        if isinstance(answer, BaseException):
-            raise answer
-        return answer
-
-
-def effect_status(key="charge"):
-    return Effect.objects.filter(key=key).values_list("status", flat=True).first()
-
-
-def run_attempt(action, task=tasks.act):
-    """Run one attempt of a new job that calls *action*. Return the job ID and the outcome."""
-    name = f"effect {id(action)}"
-    tasks.ACTS[name] = action
-    job_id = int(task.enqueue(name).id)
-    outcome = attempt.run(claim_one(), 0).outcome
-    Job.objects.settle([outcome])
-    return job_id, outcome
-
-
-def run_next_attempt(job_id):
-    make_due(job_id)
-    outcome = attempt.run(claim_one(), 0).outcome
-    Job.objects.settle([outcome])
-    return outcome
 
 
 # ---- Basics

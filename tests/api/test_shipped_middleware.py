@@ -17,9 +17,8 @@ from django_pgqueue.testing import run_jobs
 from django_pgqueue.worker.slots.job import InFlightJob
 from tests.support.app import tasks
 from tests.support.documents import DOCS, blocks
-from tests.support.helpers import backend, claim_one, wait_until
+from tests.support.helpers import SHIPPED_MIDDLEWARE, backend, claim_one, wait_until
 
-SHIPPED = ["django_pgqueue.middleware.LanguageMiddleware", "django_pgqueue.middleware.TimeZoneMiddleware"]
 SUMMER = datetime(2030, 7, 1, 12, tzinfo=UTC)
 DEFAULTS, GERMAN = ["Monday", "12:00"], ["Montag", "14:00"]
 ALL_KINDS = (tasks.act, tasks.act_async, tasks.act_atomically)
@@ -38,7 +37,7 @@ async def look_async():
 @pytest.fixture(autouse=True)
 def _middleware(settings, in_english):
     settings.TIME_ZONE = "UTC"
-    settings.TASKS = {"default": backend("default", MIDDLEWARE=SHIPPED)}
+    settings.TASKS = {"default": backend("default", MIDDLEWARE=SHIPPED_MIDDLEWARE)}
     tasks.ACTS |= {"act": look, "act_atomically": look, "act_async": look_async}
 
 

@@ -3,7 +3,7 @@
 import pytest
 
 from django_pgqueue import once
-from tests.api.test_effects import Gateway, run_attempt, run_next_attempt
+from tests.support.effects import Gateway, run_attempt, run_next_attempt
 
 from .conftest import violations
 

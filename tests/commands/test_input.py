@@ -8,10 +8,10 @@ from django.core.management import CommandError, call_command
 
 from django_pgqueue.management.commands import runworker
 from django_pgqueue.models import Job, Pause
-from tests.monitoring.test_health import register_fake_worker
 from tests.support.admin_pages import make_job
 from tests.support.app.tasks import add, echo, nothing
 from tests.support.helpers import backend
+from tests.support.monitoring import register_fake_worker
 
 pytestmark = pytest.mark.django_db
 
@@ -85,15 +85,24 @@ def test_a_queue_with_a_comma_in_its_name_is_not_split(pgqueue, settings):
     assert held("queue_name") == {"a,b"}
 
 
-@pytest.mark.parametrize("flag", ["--queue", "--task", "--status", "--search"])
-@pytest.mark.parametrize("others", [[], ["--all"]])
-def test_an_empty_filter_selects_nothing(pgqueue, flag, others):
+@pytest.mark.parametrize("flag", ["--queue", "--task"])
+def test_an_empty_filter_selects_nothing(pgqueue, flag):
     make_job()
 
-    try:
-        assert pgqueue("cancel", flag, "", *others).startswith("No jobs were cancelled")
-    except CommandError:
-        assert not others or flag in ("--status", "--search")
+    assert pgqueue("cancel", flag, "", "--all").startswith("No jobs were cancelled")
+    with pytest.raises(CommandError, match="Specify job IDs"):
+        pgqueue("cancel", flag, "")
+
+    assert Job.objects.get().status == "pending"
+
+
+@pytest.mark.parametrize("flag", ["--status", "--search"])
+@pytest.mark.parametrize("others", [[], ["--all"]])
+def test_an_empty_status_or_search_is_refused(pgqueue, flag, others):
+    make_job()
+
+    with pytest.raises(CommandError, match=f"argument {flag}: the value must"):
+        pgqueue("cancel", flag, "", *others)
 
     assert Job.objects.get().status == "pending"
 

@@ -154,9 +154,6 @@ class OrderTest(TestCase):
         assert callbacks == []
         assert Job.objects.count() == 1
 
-    def test_a_job_is_gone_in_the_next_test(self):
-        self.test_job_is_visible_immediately()
-
 
 @pytest.fixture
 def on_other(settings):

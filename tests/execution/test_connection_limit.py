@@ -19,7 +19,6 @@ from django_pgqueue.models import Job, JobAttempt, Worker
 from django_pgqueue.monitoring.doctor import examine
 from django_pgqueue.worker.slots.interrupter import Interrupter
 from django_pgqueue.worker.slots.interruption import AsyncCall
-from tests.monitoring.test_health import register_fake_worker
 from tests.support.app import tasks
 from tests.support.app.models import Mark
 from tests.support.app.worker_tasks import mark_and_wait_for
@@ -33,9 +32,9 @@ from tests.support.helpers import (
     sql,
     wait_until,
 )
-from tests.support.slots import ended, submit
+from tests.support.monitoring import register_fake_worker
+from tests.support.slots import ended, spin_until, submit
 from tests.support.workers import barrier, wait_for_mark
-from tests.worker.slots.test_interruption import spin_until
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
 

@@ -2,7 +2,6 @@
 
 import asyncio
 import threading
-from contextlib import contextmanager
 
 import pytest
 from asgiref.sync import sync_to_async
@@ -18,7 +17,7 @@ from django_pgqueue.models import Job
 from tests.support.app import tasks
 from tests.support.app.models import Mark
 from tests.support.app.worker_tasks import read_gather_and_write
-from tests.support.helpers import here, pid_of, second_connection, sql, wait_for_waiter, wait_until
+from tests.support.helpers import here, pid_of, receiving, second_connection, sql, wait_for_waiter, wait_until
 from tests.support.slots import ended, submit
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
@@ -36,15 +35,6 @@ def run(slots, action, chosen):
     attempted = ended(submit(slots, action, chosen))
     assert (type(attempted.outcome), attempted.error) == (Succeeded, None)
     return attempted.outcome.result
-
-
-@contextmanager
-def receiving(signal, receiver):
-    signal.connect(receiver)
-    try:
-        yield
-    finally:
-        signal.disconnect(receiver)
 
 
 @pytest.mark.system

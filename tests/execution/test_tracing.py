@@ -4,9 +4,7 @@ import psycopg
 import pytest
 from django.db import ProgrammingError
 from opentelemetry import propagate, trace
-from opentelemetry.sdk.trace import SpanProcessor, TracerProvider
-from opentelemetry.sdk.trace.export import SimpleSpanProcessor
-from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+from opentelemetry.sdk.trace import SpanProcessor
 
 from django_pgqueue import publish
 from django_pgqueue.execution import tracing
@@ -15,30 +13,9 @@ from django_pgqueue.models import Job
 from django_pgqueue.testing import run_jobs
 from tests.support.app import tasks, worker_tasks
 from tests.support.helpers import here, row, worker_session
+from tests.support.tracing import project as project
 
 pytestmark = pytest.mark.django_db
-
-
-class Tracer:
-    """A project with an SDK, and the spans that it has exported."""
-
-    def __init__(self):
-        self._exporter = InMemorySpanExporter()
-        self.provider = TracerProvider()
-        self.provider.add_span_processor(SimpleSpanProcessor(self._exporter))
-        self.tracer = self.provider.get_tracer("project")
-
-    @property
-    def spans(self):
-        return {span.name: span for span in self._exporter.get_finished_spans()}
-
-
-@pytest.fixture
-def project(monkeypatch):
-    project = Tracer()
-    monkeypatch.setattr(tracing, "_tracer", lambda: project.tracer)
-    monkeypatch.setattr(tracing, "is_enabled", lambda: True)
-    return project
 
 
 @pytest.mark.parametrize("task", [tasks.act, tasks.act_async], ids=["sync", "async"])

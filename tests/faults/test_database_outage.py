@@ -18,6 +18,7 @@ from tests.support.app.models import Mark
 from tests.support.app.worker_tasks import leave_mark
 from tests.support.helpers import database_alias, here, new_job, row, second_connection, sql, wait_until
 from tests.support.proxy import Proxy
+from tests.support.roles import worker_role as worker_role
 from tests.support.servers import servers
 from tests.support.workers import OFTEN, PipeControlledJob, wait_for_status
 
@@ -222,33 +223,6 @@ def waiting_since():
         " AND application_name LIKE 'pgqueue child%' AND wait_event_type = 'Lock'"
     )
     return found[0][0] if found else None
-
-
-class WorkerRole:
-    """A role with privileges on the tables only. See the fixture."""
-
-    name = "pgqueue_test_worker"
-
-    def __init__(self, url):
-        self.url = url
-
-    def alter(self, what):
-        here(f"ALTER ROLE pgqueue_test_worker {what}")
-
-
-@pytest.fixture
-def worker_role():
-    """A role for workers, whose settings and limits may be changed."""
-    connections["default"].ensure_connection()
-    info = connections["default"].connection.info
-    here(f"CREATE ROLE pgqueue_test_worker LOGIN PASSWORD '{info.password}'")
-    here("GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO pgqueue_test_worker")
-    password = f":{info.password}" if info.password else ""
-    place = f"/{info.dbname}?host={info.host}&port={info.port}"
-    yield WorkerRole(f"postgres://pgqueue_test_worker{password}@{place}")
-    here("SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity WHERE usename = 'pgqueue_test_worker'")
-    here("DROP OWNED BY pgqueue_test_worker")
-    here("DROP ROLE pgqueue_test_worker")
 
 
 def test_a_worker_whose_tasks_cannot_log_in_refunds_the_attempt_and_stops_claiming(start_worker, worker_role, tmp_path):

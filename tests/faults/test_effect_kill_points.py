@@ -12,9 +12,9 @@ from django.urls import reverse
 
 from django_pgqueue import once
 from django_pgqueue.models import Job
-from tests.api.test_effects import effect_status, run_attempt, run_next_attempt
 from tests.support.app import effect_tasks
 from tests.support.app.effect_tasks import ask, pay
+from tests.support.effects import effect_status, run_attempt, run_next_attempt
 from tests.support.helpers import PATIENCE_SECONDS, here, row, wait_until
 from tests.support.workers import trigger_barrier
 

@@ -20,13 +20,17 @@ from django_pgqueue.db import schema
 from django_pgqueue.db.dependencies import enqueue as dependencies
 from django_pgqueue.models import Job
 from django_pgqueue.testing import run_jobs
-from tests.monitoring.test_doctor import findings
 from tests.support.app import model_tasks as tasks
 from tests.support.documents import ROOT
 from tests.support.helpers import claim_one, enqueue, here, new_job, sql
 from tests.support.limits import ERROR, admit, end
+from tests.support.monitoring import findings
+from tests.support.old_workers import (
+    APP,
+    FORMAT_2,
+)
+from tests.support.old_workers import empty_schema as empty_schema
 from tests.support.projects import Project, new_database, server_environment
-from tests.upgrade.test_migrations import APP, FORMAT_2, empty_schema  # noqa: F401 (a fixture)
 
 pytestmark = [pytest.mark.system, pytest.mark.django_db(transaction=True)]
 
@@ -111,7 +115,7 @@ def test_restored_jobs_keep_their_dependencies(tmp_path, restore):
     assert [result.args[0] for result in run_jobs()] == ["dependency", "checked", "unchecked"]
 
 
-def test_reverse_migration_holds_jobs_that_wait_for_dependencies(empty_schema):  # noqa: F811
+def test_reverse_migration_holds_jobs_that_wait_for_dependencies(empty_schema):
     MigrationExecutor(empty_schema).migrate(latest(empty_schema))
     jobs = Job.objects.db_manager(empty_schema.alias)
     dependency = jobs.enqueue(new_job()).id
@@ -126,7 +130,7 @@ def test_reverse_migration_holds_jobs_that_wait_for_dependencies(empty_schema): 
     ]
 
 
-def test_sqlmigrate_output_creates_complete_schema(empty_schema):  # noqa: F811
+def test_sqlmigrate_output_creates_complete_schema(empty_schema):
     for _, name in MigrationExecutor(connection).loader.graph.forwards_plan(*latest(connection)):
         text = call_command("sqlmigrate", APP, name, stdout=io.StringIO())
         for statement in sqlparse.split(text):
@@ -143,7 +147,7 @@ def latest(connection):
 
 
 @pytest.mark.parametrize("target", [FORMAT_2, "0006_discard_job"])
-def test_reverse_migration_leaves_no_job_blocked(empty_schema, target):  # noqa: F811
+def test_reverse_migration_leaves_no_job_blocked(empty_schema, target):
     MigrationExecutor(empty_schema).migrate(latest(empty_schema))
     jobs = Job.objects.db_manager(empty_schema.alias)
     replacing = new_job(job_key="k", if_exists="replace", lane=Group("order:7", waits=True))

@@ -20,7 +20,6 @@ from django_pgqueue.worker.maintenance.recovery import DeadChild, DeadChildren
 from django_pgqueue.worker.maintenance.session import MaintenanceSession
 from django_pgqueue.worker.quarantine import Quarantine
 from django_pgqueue.worker.threads import Watchdog
-from tests.faults.test_database_outage import worker_role as worker_role
 from tests.support.app import tasks
 from tests.support.app.models import Mark
 from tests.support.app.worker_tasks import fail, fail_once, leave_mark
@@ -36,6 +35,7 @@ from tests.support.helpers import (
     worker_config,
 )
 from tests.support.pooler import pgbouncer
+from tests.support.roles import worker_role as worker_role
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

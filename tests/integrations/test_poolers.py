@@ -13,12 +13,11 @@ from django_pgqueue.db.connection import Session, share_server_sessions
 from django_pgqueue.execution import query_cancel, session_pool
 from django_pgqueue.models import Job
 from django_pgqueue.worker.supervisor.listener import Listener
-from tests.execution.test_session_pool import LEFT, run_jobs_of_a_slot, state
 from tests.support.app import model_tasks, transaction_tasks
 from tests.support.app.worker_tasks import fail, leave_mark
 from tests.support.helpers import InThread, database_alias, here, sql, wait_until, worker_config
 from tests.support.pooler import pgbouncer
-from tests.worker.slots.test_interruption import libpq as libpq
+from tests.support.session_state import LEFT, run_jobs_of_a_slot, state
 
 pytestmark = [pytest.mark.pgbouncer, pytest.mark.django_db(transaction=True)]
 

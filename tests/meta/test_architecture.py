@@ -2,31 +2,13 @@
 
 import ast
 import re
-from collections.abc import Iterator
-from functools import cache
 from graphlib import TopologicalSorter
 from pathlib import Path
 
 import pytest
 
-import django_pgqueue
+from tests.support.imports import LAYERS, MODULES, PACKAGE, imports, inside
 
-PACKAGE = "django_pgqueue"
-ROOT = Path(django_pgqueue.__file__).parent
-
-# From the top to the bottom. A module may import from its own layer and from those below.
-LAYERS = [
-    ("admin", "apps", "management", "migrations", "templatetags", "views"),
-    ("monitoring",),
-    ("problems", "testing"),
-    ("backend", "checks", "effects", "logs", "messaging", "middleware", "quotas", "sources", "worker"),
-    ("execution",),
-    ("models",),
-    ("db",),
-    ("registry", "schedules", "tasks"),
-    ("core", "functions", "query_caches"),
-    ("compat", "exceptions", "signals", "sql"),
-]
 # The same for the worker. `worker.entry` only starts a child, and the other modules beside it are shared.
 WORKER_IMPORTS = {
     "supervisor": {"maintenance", "ipc"},
@@ -37,40 +19,6 @@ WORKER_IMPORTS = {
     "ipc": set(),
 }
 HEIGHT = {name: -place for place, names in enumerate(LAYERS) for name in names}
-
-
-def module_name(path: Path) -> str:
-    parts = (PACKAGE, *path.relative_to(ROOT).with_suffix("").parts)
-    return ".".join(parts[:-1] if parts[-1] == "__init__" else parts)
-
-
-# The contrib apps build on the public API. tests/contrib has their import rules.
-MODULES = {module_name(path): path for path in sorted(ROOT.rglob("*.py")) if ROOT / "contrib" not in path.parents}
-
-
-@cache
-def imports(name: str) -> tuple[str, ...]:
-    """Every module that *name* imports, including imports inside functions and for type checkers."""
-    return tuple(_imports(name))
-
-
-def _imports(name: str) -> Iterator[str]:
-    path = MODULES[name]
-    package = name if path.name == "__init__.py" else name.rpartition(".")[0]
-    for node in ast.walk(ast.parse(path.read_text())):
-        if isinstance(node, ast.Import):
-            yield from (alias.name for alias in node.names)
-        elif isinstance(node, ast.ImportFrom):
-            parents = package.split(".")[: len(package.split(".")) - node.level + 1] if node.level else []
-            base = ".".join([*parents, *([node.module] if node.module else [])])
-            for alias in node.names:
-                member = f"{base}.{alias.name}"
-                yield member if member in MODULES or not base.startswith(PACKAGE) else base
-
-
-def inside(name: str) -> list[str]:
-    """The modules of this package that *name* imports."""
-    return [imported for imported in imports(name) if imported in MODULES and imported != PACKAGE]
 
 
 def layer(name: str) -> str:
@@ -173,3 +121,19 @@ def test_select_is_not_used():
     assert [
         name for name, path in MODULES.items() if re.search(r"\bselect\.select\(|wait_select", path.read_text())
     ] == []
+
+
+def test_nothing_imports_a_test_module():
+    """What several test modules need belongs in tests/support or a conftest.py."""
+    tests = Path(__file__).parent.parent
+    test_modules = {path.stem for path in tests.rglob("test_*.py")}
+    own_import = re.compile(r"^ *(?:from (?:tests\b|\.)\S* import (?:\([^)]*|.*)|import tests\..*)", re.M)
+
+    found = [
+        f"{path.relative_to(tests)} imports {name}"
+        for path in tests.rglob("*.py")
+        for statement in own_import.findall(path.read_text())
+        for name in test_modules.intersection(re.findall(r"\w+", statement))
+    ]
+
+    assert found == []

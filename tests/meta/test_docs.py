@@ -24,9 +24,8 @@ from django_pgqueue.tasks import Context, Task, task
 from django_pgqueue.testing import run_jobs
 from django_pgqueue.worker.supervisor import supervisor
 from tests.support.documents import DOCS, DOCUMENTS, ROOT, Block, all_blocks, code, column, names, section, table
+from tests.support.imports import LAYERS
 from tests.support.projects import follow_quickstart
-
-from .test_architecture import LAYERS
 
 PACKAGE = Path(django_pgqueue.__file__).parent
 REFERENCE = DOCS / "reference"

@@ -8,8 +8,8 @@ from fnmatch import fnmatch
 
 import pytest
 
-from tests.meta.test_architecture import PACKAGE, inside
 from tests.support.helpers import worker_config
+from tests.support.imports import PACKAGE, inside
 
 pytestmark = pytest.mark.system
 

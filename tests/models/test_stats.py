@@ -17,26 +17,7 @@ from django_pgqueue.worker.ipc.stats_pipe import StatsReader, StatsSender
 from django_pgqueue.worker.maintenance.session import MaintenanceSession
 from django_pgqueue.worker.maintenance.stats_writer import StatsWriter
 from tests.support.helpers import claim_one, enqueue, enqueue_jobs, here, worker_config
-
-
-def append(minutes_ago=0, queue_name="default", task_path="shop.tasks.send_receipt", **counts):
-    """Append a row as a worker does."""
-    counters = TaskCounters()
-    for name, count in counts.items():
-        setattr(counters.of(queue_name, task_path), name, count)
-    row = Figures.objects.create(tasks=json.loads(counters.to_json()))
-    here("UPDATE django_pgqueue_figures SET at = at - %s * interval '1 min' WHERE id = %s", [minutes_ago, row.pk])
-
-
-def fail(count=1, minutes_ago=0, **changes):
-    """Create dead letters."""
-    ids = enqueue_jobs(count, **changes)
-    here(
-        "UPDATE django_pgqueue_job SET status = 'failed', finished_at = clock_timestamp() - %s * interval '1 min'"
-        " WHERE id = ANY(%s)",
-        [minutes_ago, ids],
-    )
-    return ids
+from tests.support.monitoring import append, fail
 
 
 def queue(name="default", **options):

@@ -7,12 +7,10 @@ from django_pgqueue.core.formatting import AtLeast
 from django_pgqueue.models import Job
 from django_pgqueue.monitoring.prometheus import StatsCollector
 from django_pgqueue.problems import find_problems
-from tests.admin.test_overview import OVERVIEW, rows_of
-from tests.support.admin_pages import text_of
+from tests.support.admin_pages import OVERVIEW, rows_of, text_of
 from tests.support.helpers import claim_one, expire_lease, here
 from tests.support.limits import ORDER, RATE, TWO, admit, distinct, enqueue_in
-
-from .test_health import register_fake_worker
+from tests.support.monitoring import register_fake_worker
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("in_english")]
 

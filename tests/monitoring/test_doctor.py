@@ -14,16 +14,10 @@ from django_pgqueue.db.diagnostics import Settings, Table
 from django_pgqueue.monitoring import doctor
 from tests.support.admin_pages import make_attempt, make_job
 from tests.support.helpers import claim_one, enqueue, here, pid_of, second_connection, sql
+from tests.support.monitoring import findings, make_due_since, register_fake_worker
 from tests.support.schedules import make_schedule
 
-from .test_health import make_due_since, register_fake_worker
-
 pytestmark = pytest.mark.django_db(transaction=True)
-
-
-def findings():
-    """The doctor's findings by kind. The last of each kind wins."""
-    return {problem.kind: problem for problem in doctor.examine("default")}
 
 
 @pytest.fixture

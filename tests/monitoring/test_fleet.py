@@ -13,9 +13,7 @@ from django_pgqueue.monitoring import doctor
 from django_pgqueue.problems import find_problems
 from tests.support.admin_pages import make_job, make_jobs
 from tests.support.helpers import backend
-
-from .test_health import register_fake_worker, run_checks
-from .test_problems import problems
+from tests.support.monitoring import problems, register_fake_worker, register_old_worker, run_checks
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -23,11 +21,6 @@ pytestmark = pytest.mark.django_db(transaction=True)
 class Middleware:
     def __call__(self, context, run):
         return run()
-
-
-def register_old_worker(name="old", **options):
-    register_fake_worker(name, **options)
-    Worker.objects.filter(name=name).update(is_claiming=None, release=None)
 
 
 def register_drained_worker(name="drained", **options):

@@ -11,15 +11,12 @@ from django.core.management import CommandError, call_command
 from django.db import connections
 from django.utils import timezone
 
-from django_pgqueue.compat import task_backends
 from django_pgqueue.core.outcomes import Snoozed
-from django_pgqueue.db.workers import WorkerReport, report_worker
 from django_pgqueue.models import Job, Worker
 from django_pgqueue.monitoring import health
 from django_pgqueue.testing import run_jobs
 from tests.support.app.worker_tasks import leave_mark
 from tests.support.helpers import (
-    actor,
     backend,
     claim_of,
     claim_one,
@@ -31,39 +28,14 @@ from tests.support.helpers import (
     sql,
     wait_until,
 )
+from tests.support.monitoring import make_due_since, register_fake_worker, run_checks
 from tests.support.workers import OFTEN
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
-DUE = "UPDATE django_pgqueue_job SET available_at = clock_timestamp() - make_interval(secs => %s) WHERE id = %s"
-
-
-def run_checks(alias="default", queue_names=(), **options):
-    """The checks by their names."""
-    scope = health.Scope.for_backend(task_backends[alias], queue_names, **options)
-    return {check.name: check for check in health.run_checks(scope)}
-
 
 def verdicts(*arguments, **options):
     return {name: check.ok for name, check in run_checks(*arguments, **options).items()}
-
-
-def register_fake_worker(
-    name="w", *, named=(), excluded=(), backend="default", hostname="h", seconds_since_loop=0.0, seconds_since_seen=0.0
-):
-    """Insert the row that a worker's heartbeat would have written *seconds_since_seen* seconds ago."""
-    with actor() as connection:
-        serves = json.dumps({"named": named, "excluded": excluded})
-        report_worker(connection, WorkerReport(name, hostname, 1, backend, "*", serves, 4, seconds_since_loop))
-    here(
-        "UPDATE django_pgqueue_worker SET seen_at = seen_at - make_interval(secs => %s) WHERE name = %s",
-        [seconds_since_seen, name],
-    )
-
-
-def make_due_since(job_id, seconds):
-    """Make a job due since *seconds* ago."""
-    here(DUE, [seconds, job_id])
 
 
 @pytest.fixture

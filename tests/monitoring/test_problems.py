@@ -16,7 +16,7 @@ from django_pgqueue.db.base import execute
 from django_pgqueue.db.limits.blocked_jobs import StalledGroup
 from django_pgqueue.models import Effect, Job, Schedule, ScheduleProgress
 from django_pgqueue.monitoring.wait_reasons import wait_reason
-from django_pgqueue.problems import facts, find_problems, locked_tables
+from django_pgqueue.problems import facts, locked_tables
 from django_pgqueue.problems.blocked_jobs import stalled_groups
 from django_pgqueue.testing import run_jobs
 from tests.support.admin_pages import NOON, make_attempt, make_job, text_of
@@ -34,15 +34,9 @@ from tests.support.helpers import (
     sql,
     wait_until,
 )
-
-from .test_health import make_due_since, register_fake_worker, run_checks
+from tests.support.monitoring import make_due_since, problems, register_fake_worker, run_checks
 
 pytestmark = pytest.mark.django_db(transaction=True)
-
-
-def problems(kind=None):
-    """The current problems, optionally only those of one *kind*."""
-    return [problem for problem in find_problems() if kind in (None, problem.kind)]
 
 
 def test_unserved_queue_is_reported_with_backlog(settings):

@@ -22,10 +22,10 @@ from django_pgqueue.core import counters
 from django_pgqueue.db import statistics
 from django_pgqueue.models import Job
 from django_pgqueue.monitoring import prometheus as exporter
-from tests.models.test_stats import append, fail
 from tests.support.app.tasks import refuse_order
 from tests.support.documents import ROOT
 from tests.support.helpers import backend, claim_one, enqueue_jobs, here, wait_until
+from tests.support.monitoring import append, fail
 from tests.support.schedules import make_schedule
 
 TOKEN = "a long secret"

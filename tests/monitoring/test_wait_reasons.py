@@ -13,8 +13,7 @@ from django_pgqueue.models import Job, LaneCall
 from django_pgqueue.monitoring.wait_reasons import queue_position, wait_reason
 from tests.support.helpers import claim_jobs, claim_one, enqueue, here, row
 from tests.support.limits import ERROR, ORDER, RATE, TWO, admit, end
-
-from .test_health import register_fake_worker, run_checks
+from tests.support.monitoring import register_fake_worker, run_checks
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("in_english")]
 

@@ -13,6 +13,7 @@ from django_pgqueue.models import Job, JobAttempt
 from .app import admin_tasks
 from .helpers import second_connection
 
+OVERVIEW = "/admin/django_pgqueue/"
 LIST = "/admin/django_pgqueue/job/"
 NOON = datetime(2026, 3, 1, 12, 0, 30, tzinfo=UTC)
 
@@ -201,3 +202,8 @@ def facts_of(page, name):
 
 def without_tags(markup):
     return " ".join(re.sub(r"<[^>]*>", " ", markup).split())
+
+
+def numbers_of(page):
+    [numbers] = re.findall(r'<dl class="pgqueue-numbers">.*?</dl>', page, re.S)
+    return [without_tags(each) for each in re.findall(r"<div.*?</div>", numbers, re.S)]

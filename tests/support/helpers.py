@@ -379,3 +379,26 @@ def database_alias(name: str, **options: Any) -> Iterator[Any]:
     finally:
         connection.close()
         del connections[name]
+
+
+SHIPPED_MIDDLEWARE = ["django_pgqueue.middleware.LanguageMiddleware", "django_pgqueue.middleware.TimeZoneMiddleware"]
+
+
+@contextmanager
+def receiving(signal, receiver):
+    signal.connect(receiver)
+    try:
+        yield
+    finally:
+        signal.disconnect(receiver)
+
+
+INSERT_JOB_SQL = """
+INSERT INTO django_pgqueue_job (
+    backend, queue_name, task_path, args, kwargs, status, priority,
+    available_at, created_at, attempts, max_attempts, claim_version
+)
+VALUES ('default', 'default', 'tests.support.app.tasks.add', '[]', '{}', 'pending', 0,
+        clock_timestamp(), clock_timestamp(), 0, 5, 0)
+RETURNING id
+"""

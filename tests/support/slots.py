@@ -27,3 +27,13 @@ def ended(job):
 
 def slot_threads():
     return {str(thread.ident) for thread in threading.enumerate() if thread.name.startswith("pgqueue-slot")}
+
+
+def spin_until(event):
+    while not event.is_set():
+        pass
+
+
+def spin():
+    while True:
+        pass

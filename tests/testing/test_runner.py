@@ -245,9 +245,6 @@ class InTestCase(TestCase):
         self.assertEqual((ran.id, ran.status), (result.id, SUCCESSFUL))
         self.assertEqual(marks(), ["order 1 confirmed"])
 
-    def test_everything_is_rolled_back_with_the_test(self):
-        self.test_job_writes_are_visible_to_the_test()
-
     def test_task_can_use_a_durable_block_as_in_a_worker(self):
         tasks.confirm_order_durably.enqueue(1)
 

@@ -8,8 +8,7 @@ import pytest
 from django_pgqueue.exceptions import DrainNotSupported
 from django_pgqueue.models import Worker
 from tests.support.helpers import wait_until
-
-from .test_upgrade import Parcel
+from tests.support.old_workers import Parcel
 
 pytestmark = pytest.mark.history
 

@@ -20,8 +20,9 @@ from django_pgqueue.models.tables import queue_models
 from django_pgqueue.monitoring import doctor
 from tests.support.catalog import catalog, definitions, exclusive_lock_timeouts
 from tests.support.helpers import InThread, here, new_job, sql
+from tests.support.old_workers import APP
+from tests.support.old_workers import empty_schema as empty_schema
 from tests.support.releases import RELEASES
-from tests.upgrade.test_migrations import APP, empty_schema  # noqa: F401 (a fixture)
 
 pytestmark = [pytest.mark.system, pytest.mark.django_db(transaction=True)]
 
@@ -49,7 +50,7 @@ def front():
 
 
 @pytest.mark.history
-def test_released_migrations_produce_the_released_schema(site, empty_schema):  # noqa: F811
+def test_released_migrations_produce_the_released_schema(site, empty_schema):
     site.install([*RELEASES][-1])
     site.migrate()
     [(last,)] = sql(site.database, "SELECT max(name) FROM django_migrations WHERE app = %s", [APP])
@@ -87,7 +88,7 @@ def test_sqlmigrate_prints_nothing_where_the_app_is_not_allowed(settings):
 # ---- Search paths
 
 
-def test_upgrade_uses_the_job_tables_schema_after_the_path_has_changed(empty_schema, front):  # noqa: F811
+def test_upgrade_uses_the_job_tables_schema_after_the_path_has_changed(empty_schema, front):
     migrate(empty_schema, "0001_initial")
     sql(empty_schema, "SET search_path = front, migrating")
 
@@ -101,7 +102,7 @@ def test_upgrade_uses_the_job_tables_schema_after_the_path_has_changed(empty_sch
     assert [job.id for job in jobs.claim("worker")] == [job_id]
 
 
-def test_another_installation_on_the_path_is_left_alone(empty_schema):  # noqa: F811
+def test_another_installation_on_the_path_is_left_alone(empty_schema):
     sql(empty_schema, "CREATE TABLE django_migrations (LIKE public.django_migrations INCLUDING ALL)")
     sql(empty_schema, "SET search_path = migrating, public")
     before = catalog(connection)
@@ -207,7 +208,7 @@ def test_repair_in_a_transaction_says_that_it_cannot_rebuild(capsys):
     assert "pgqueue_job_dead is missing or invalid. Run migrate outside a transaction" in capsys.readouterr().err
 
 
-def test_nothing_is_repaired_before_the_last_migration(empty_schema):  # noqa: F811
+def test_nothing_is_repaired_before_the_last_migration(empty_schema):
     migrate(empty_schema, "0001_initial")
     before = catalog(connection, "migrating")
 

@@ -34,7 +34,6 @@ from tests.support.catalog import exclusive_lock_timeouts
 from tests.support.helpers import (
     InThread,
     claim_one,
-    database_alias,
     enqueue,
     here,
     new_job,
@@ -42,8 +41,9 @@ from tests.support.helpers import (
     sql,
     wait_until,
 )
+from tests.support.old_workers import APP, FORMAT_2, OldWorker
+from tests.support.old_workers import empty_schema as empty_schema
 
-APP = "django_pgqueue"
 MODELS = list(apps.get_app_config(APP).get_models())
 LONGEST_NAME = 30
 
@@ -72,15 +72,6 @@ def test_no_migration_is_missing_under_another_language(language):
     )
 
     assert (process.returncode, process.stdout) == (0, f"No changes detected in app '{APP}'\n"), process.stderr
-
-
-@pytest.fixture
-def empty_schema():
-    """Yield a connection whose search_path is an empty schema in the test database."""
-    here("CREATE SCHEMA migrating")
-    with database_alias("migrating", options="-c search_path=migrating") as elsewhere:
-        yield elsewhere
-    here("SET client_min_messages = warning; DROP SCHEMA migrating CASCADE; RESET client_min_messages")
 
 
 def tables():
@@ -125,58 +116,6 @@ def test_all_operations_are_reversible():
 
 
 FORMAT_1 = "0002_worker_turns"
-FORMAT_2 = "0014_list_indexes"
-OLD_STATEMENTS = dict(
-    text.split("\n\n", 1)
-    for name in ("format_1.sql", "format_2.sql")
-    for text in (Path(__file__).parent / name).read_text().split("\n-- ")[1:]
-)
-
-
-class OldWorker:
-    """Sends the statements of a format 1 or 2 worker on its own connection."""
-
-    def __init__(self, connection):
-        self.connection = connection
-
-    def execute(self, name, /, **parameters):
-        return sql(self.connection, OLD_STATEMENTS[name], parameters)
-
-    def enqueue(self):
-        values = {
-            "backend": "default",
-            "queue_name": "default",
-            "task_path": "tests.support.app.tasks.add",
-            "priority": 0,
-        }
-        others = {"args": "[1, 2]", "kwargs": "{}", "run_after": None, "max_attempts": 5, "notify": "asleep"}
-        return self.execute("enqueue", **values, **others)[0][0]
-
-    def claim(self):
-        queue_range = {"queue_name": "default", "priority": 0, "floor_at": 0.0, "floor_id": 0}
-        [claimed] = self.execute("claim", **queue_range, owner="old:1:a:2:b/1", lease_seconds=60, limit=1)
-        return claimed[:2]
-
-    def admit(self):
-        with transaction.atomic(using=self.connection.alias):
-            lanes = [
-                lane for lane, is_ours, _ in self.execute("take checks", since=float("-inf"), limit=200) if is_ours
-            ]
-            return sorted(row[3] for row in self.execute("admit", lanes=lanes))
-
-    def report(self):
-        identity = {"name": "old:1:a", "hostname": "old", "process_id": 1, "backend": "default", "queues": "*"}
-        self.execute("report worker", **identity, serves='{"named": [], "excluded": []}', concurrency=4, turned_for=0.0)
-
-    def retry_and_finish(self, job_id, version):
-        """Renew, fail, claim again, succeed."""
-        fences = [f"{job_id}:{version}:running"]
-        assert self.execute("renew", ids=[job_id], fences=fences, lease_seconds=60) == [(job_id,)]
-        texts = {name: ["x"] for name in ("summaries", "error_classes", "fingerprints", "messages", "tracebacks")}
-        [(retried, _)] = self.execute("retry", ids=[job_id], fences=fences, delays=[-1], endings=["error"], **texts)
-        assert retried == job_id
-        job_id, version = self.claim()
-        self.execute("succeed", ids=[job_id], version=version, results=f'{{"{job_id}": 3}}')
 
 
 def enqueue_during_migration(connection, another):

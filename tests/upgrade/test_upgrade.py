@@ -7,7 +7,6 @@ Until the restart, the supervisor runs the old release and starts each new child
 import json
 import os
 import select
-from contextlib import suppress
 from dataclasses import asdict
 from signal import SIGKILL
 
@@ -23,46 +22,11 @@ from django_pgqueue.worker.ipc.protocol import (
     decode_command,
     encode_command,
 )
-from tests.support.helpers import sql, wait_until, worker_config
+from tests.support.helpers import wait_until, worker_config
+from tests.support.old_workers import Parcel
 from tests.support.releases import RELEASES
 
-from .test_migrations import OLD_STATEMENTS
-
 MAX_JOBS = 3
-
-
-class Parcel:
-    """A job that runs until it is let in."""
-
-    def __init__(self, site):
-        self._database = site.database
-        self._door = site.folder / f"door-{len(list(site.folder.iterdir()))}"
-        os.mkfifo(self._door)
-        values = {"backend": "default", "queue_name": "default", "task_path": "parcels.tasks.deliver", "priority": 0}
-        others = {"kwargs": "{}", "run_after": None, "max_attempts": 5, "notify": "asleep"}
-        enqueue = OLD_STATEMENTS["enqueue"]
-        self._id = sql(site.database, enqueue, {**values, **others, "args": f'["{self._door}"]'})[0][0]
-
-    def row(self, columns):
-        return sql(self._database, f"SELECT {columns} FROM django_pgqueue_job WHERE id = %s", [self._id])[0]
-
-    def wait_for(self, status, attempts):
-        wait_until(lambda: self.row("status, attempts") == (status, attempts), f"attempt {attempts} to be {status}")
-
-    def wait_for_renewal(self):
-        before = self.row("lease_until")
-        wait_until(lambda: self.row("lease_until") > before, "its lease to be renewed")
-
-    def wait_for_task(self, child):
-        """A child that is killed before the task begins costs the job no attempt."""
-        wait_until(self._door.with_name(f"{self._door.name}-{child}").exists, f"child {child} to be at the door")
-
-    def let_in(self):
-        os.close(wait_until(self._open, "the task to be at the door"))
-
-    def _open(self):
-        with suppress(OSError):  # the task hasn't opened it yet
-            return os.open(self._door, os.O_WRONLY | os.O_NONBLOCK)
 
 
 def is_alone(children):

@@ -11,10 +11,10 @@ from django.utils import timezone
 from django_pgqueue.models import Job, ScheduleProgress, Worker
 from django_pgqueue.problems import find_problems
 from django_pgqueue.worker.maintenance.routines import Unfinished
-from tests.monitoring.test_health import make_due_since, run_checks
 from tests.support.app.cancel_tasks import endless
 from tests.support.helpers import backend, claim_one, enqueue, row
 from tests.support.maintenance import stepped_maintenance
+from tests.support.monitoring import make_due_since, run_checks
 from tests.support.schedules import MINUTE, SchedulingWorker, jobs, make_schedule, make_tick, progress
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("in_english")]

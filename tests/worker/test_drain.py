@@ -8,11 +8,11 @@ from django_pgqueue.db import paused_queues
 from django_pgqueue.db.connection import WatchedConnection
 from django_pgqueue.models import Job, Worker
 from django_pgqueue.worker.maintenance.loop import MaintenanceThread
+from tests.support import dispatchers
 from tests.support.app.models import Mark
 from tests.support.app.worker_tasks import leave_mark, mark_and_wait_for
 from tests.support.helpers import enqueue, enqueue_jobs, row, wait_until, worker_config
 from tests.support.workers import barrier, sleeping_supervisors, wait_for_mark, wait_for_status
-from tests.worker.supervisor import test_dispatcher
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -72,7 +72,7 @@ def test_a_drained_burst_ends(make_driver):
 
 
 def test_a_drained_leader_hands_over_without_waiting_for_a_notification():
-    drained, other = test_dispatcher.Worker(), test_dispatcher.Worker()
+    drained, other = dispatchers.Worker(), dispatchers.Worker()
     try:
         drained.run_until_asleep()
         other.idles().run_once()

@@ -33,7 +33,7 @@ from tests.support.limits import (
     make_checks_due,
     run_next,
 )
-from tests.upgrade.test_migrations import OldWorker
+from tests.support.old_workers import OldWorker
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

@@ -17,11 +17,11 @@ from django_pgqueue.db.limits import repair as scans
 from django_pgqueue.models import DeferredCall, DependencyCheck, Job, LaneCall, LaneFloor, LaneOffer
 from django_pgqueue.worker.maintenance import admission_repair
 from django_pgqueue.worker.maintenance.session import MaintenanceSession
-from tests.monitoring.test_health import register_fake_worker
 from tests.support.app.model_tasks import price
 from tests.support.app.worker_tasks import leave_mark
 from tests.support.helpers import claim_jobs, claim_one, enqueue, enqueue_jobs, here, worker_config
 from tests.support.limits import ERROR, ORDER, RATE, TWO, admit, distinct, end, enqueue_in
+from tests.support.monitoring import register_fake_worker
 from tests.support.workers import wait_for_mark
 
 pytestmark = pytest.mark.django_db(transaction=True)

@@ -9,9 +9,7 @@ from django_pgqueue.models import Job
 from django_pgqueue.worker.claiming import cursors, scanner
 from django_pgqueue.worker.claiming.scanner import Scanner
 from tests.support.drivers import ClaimerDriver
-from tests.support.helpers import actor, enqueue, enqueue_jobs, sql, worker_session
-
-from .test_cursors import INSERT_SQL
+from tests.support.helpers import INSERT_JOB_SQL, actor, enqueue, enqueue_jobs, sql, worker_session
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -108,7 +106,7 @@ def test_a_steady_stream_of_jobs_does_not_hide_a_late_commit(driver):
     """The claimer is woken repeatedly and finds a job each time, but never a full claim."""
     with actor() as late:
         sql(late, "BEGIN")
-        [(late_id,)] = sql(late, INSERT_SQL)
+        [(late_id,)] = sql(late, INSERT_JOB_SQL)
         enqueue()
         driver.claim_all(1)
         sql(late, "COMMIT")

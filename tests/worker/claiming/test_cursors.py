@@ -16,6 +16,7 @@ from django_pgqueue.worker.claiming import cursors, scanner
 from django_pgqueue.worker.claiming.cursors import Cursors
 from tests.support.drivers import ClaimerDriver
 from tests.support.helpers import (
+    INSERT_JOB_SQL,
     PATIENCE_SECONDS,
     actor,
     enqueue,
@@ -146,7 +147,7 @@ def test_a_late_commit_of_a_short_transaction_is_claimed_without_a_scan(with_ove
     driver.claim_until_idle()
     with actor() as late:
         sql(late, "BEGIN")
-        [(late_id,)] = sql(late, INSERT_SQL)
+        [(late_id,)] = sql(late, INSERT_JOB_SQL)
         later = enqueue_jobs(OVERLAP_JOBS - 1)
         assert sorted(driver.claim_all(len(later), wanted=50)) == later
         driver.claim_until_idle()
@@ -186,7 +187,7 @@ def test_the_overlap_is_bounded(with_overlap, processes, size):
 def test_a_late_commit_of_a_long_transaction_is_found(driver):
     with actor() as late:
         sql(late, "BEGIN")
-        sql(late, INSERT_SQL)
+        sql(late, INSERT_JOB_SQL)
         later = enqueue_jobs(5)
         assert driver.claim_all(5) == later
         sql(late, "COMMIT")
@@ -252,7 +253,7 @@ def test_nothing_is_missed_whatever_commits_late_or_is_rolled_back(monkeypatch, 
                     committed += ids
             else:
                 sql(connection, "BEGIN")
-                open_on[connection] = [sql(connection, INSERT_SQL)[0][0] for _ in range(rng.randint(1, 3))]
+                open_on[connection] = [sql(connection, INSERT_JOB_SQL)[0][0] for _ in range(rng.randint(1, 3))]
             if rng.random() < 0.7:
                 claimed += mine.claim(rng.randint(1, 4))
             if rng.random() < 0.3:
@@ -266,14 +267,3 @@ def test_nothing_is_missed_whatever_commits_late_or_is_rolled_back(monkeypatch, 
         claimed += mine.claim_all(len(committed) - len(claimed))
 
     assert sorted(claimed) == sorted(committed)
-
-
-INSERT_SQL = """
-INSERT INTO django_pgqueue_job (
-    backend, queue_name, task_path, args, kwargs, status, priority,
-    available_at, created_at, attempts, max_attempts, claim_version
-)
-VALUES ('default', 'default', 'tests.support.app.tasks.add', '[]', '{}', 'pending', 0,
-        clock_timestamp(), clock_timestamp(), 0, 5, 0)
-RETURNING id
-"""

@@ -18,9 +18,9 @@ from django_pgqueue.problems import find_problems
 from django_pgqueue.worker.maintenance import routines
 from django_pgqueue.worker.maintenance.recovery import CONFIRM_SECONDS
 from django_pgqueue.worker.maintenance.routines import Batch
-from tests.monitoring.test_health import run_checks
 from tests.support.helpers import claim_jobs, enqueue, enqueue_jobs, here, job_trigger, row, second_connection, sql
 from tests.support.maintenance import SteppedMaintenance, stepped_maintenance
+from tests.support.monitoring import run_checks
 from tests.support.schedules import make_schedule, make_tick
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("in_english")]

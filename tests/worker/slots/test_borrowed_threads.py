@@ -28,13 +28,20 @@ from django_pgqueue.worker.slots.deadlock import DeadlockDetector
 from django_pgqueue.worker.slots.event_loop import STARTS_PER_ITERATION
 from django_pgqueue.worker.slots.job import InFlightJob
 from django_pgqueue.worker.slots.sync_calls import MIN_SHARED_THREADS
-from tests.api.test_shipped_middleware import SHIPPED
-from tests.execution.test_early_release import receiving
-from tests.execution.test_tracing import project  # noqa: F401
 from tests.support.app import option_tasks, tasks, worker_tasks
 from tests.support.app.models import Mark
-from tests.support.helpers import PATIENCE_SECONDS, backend, claim_one, here, wait_until, worker_config
+from tests.support.helpers import (
+    PATIENCE_SECONDS,
+    SHIPPED_MIDDLEWARE,
+    backend,
+    claim_one,
+    here,
+    receiving,
+    wait_until,
+    worker_config,
+)
 from tests.support.slots import ended, slot_threads, submit
+from tests.support.tracing import project as project
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -71,8 +78,8 @@ def threads_while_all_wait(slots, chosen=tasks.act_async, before=None):
     return max(int(attempted.outcome.result) for attempted in attempts)
 
 
-def test_waiting_needs_no_thread_in_a_production_setup(make_slots, settings, caplog, project):  # noqa: F811
-    settings.TASKS = {"default": backend("default", MIDDLEWARE=SHIPPED)}
+def test_waiting_needs_no_thread_in_a_production_setup(make_slots, settings, caplog, project):
+    settings.TASKS = {"default": backend("default", MIDDLEWARE=SHIPPED_MIDDLEWARE)}
     slots = make_slots(MANY, captured_log_lines=10)
     caplog.set_level(logging.INFO, FRAMEWORK_LOGGER)
 
@@ -342,7 +349,7 @@ def test_worker_says_at_startup_what_needs_threads_or_descriptors(settings, capl
 
     def advice(config, *middleware):
         caplog.clear()
-        settings.TASKS = {"default": backend("default", MIDDLEWARE=[*SHIPPED, *middleware])}
+        settings.TASKS = {"default": backend("default", MIDDLEWARE=[*SHIPPED_MIDDLEWARE, *middleware])}
         log_advice(config)
         return caplog.text
 

@@ -17,13 +17,12 @@ from django_pgqueue.execution import query_cancel, session_pool
 from django_pgqueue.execution.connections import reset_connections
 from django_pgqueue.execution.current import current
 from django_pgqueue.worker.slots import resources
-from django_pgqueue.worker.slots.job import InFlightJob
 from tests.support.app import tasks
 from tests.support.app.models import Mark
+from tests.support.event_loop import make_job, submit
 from tests.support.helpers import (
     PATIENCE_SECONDS,
     InThread,
-    claim_one,
     here,
     pid_of,
     second_connection,
@@ -36,21 +35,6 @@ from tests.support.helpers import (
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("either_driver")]
 
 local = contextvars.ContextVar("local", default="unset")
-
-
-def make_job(slots, action, task=tasks.act_async):
-    name = f"act {id(action)}"
-    tasks.ACTS[name] = action
-    task.enqueue(name)
-    row = claim_one()
-    return InFlightJob(row, row.claim, (), slots.claim_table.add(row.claim), lease_expires_at=float("inf"))
-
-
-def submit(slots, *actions, task=tasks.act_async):
-    """Submit one job for each of *actions*, all at once."""
-    jobs = [make_job(slots, action, task) for action in actions]
-    slots.submit(jobs)
-    return jobs
 
 
 def outcomes_of(jobs):

@@ -9,7 +9,6 @@ from queue import SimpleQueue
 from types import SimpleNamespace
 from unittest import mock
 
-import psycopg
 import pytest
 from django.db import OperationalError, connection, connections, transaction
 from psycopg.pq import TransactionStatus
@@ -27,6 +26,7 @@ from tests.support.helpers import (
     wait_until,
 )
 from tests.support.proxy import Proxy
+from tests.support.slots import spin_until
 
 pytestmark = [
     pytest.mark.django_db(transaction=True),
@@ -68,11 +68,6 @@ class Running:
         assert not self.thread.is_alive()
         assert self.after is None
         return self.ended
-
-
-def spin_until(event):
-    while not event.is_set():
-        pass
 
 
 def test_run_returns_the_value_or_raises_the_error():
@@ -209,14 +204,6 @@ def test_task_may_be_profiled_after_another(is_interrupted):
         return bool(profile.getstats())
 
     assert Running(profile).result() is True
-
-
-@pytest.fixture(params=["", "before libpq 17"])
-def libpq(request, monkeypatch):
-    """Before libpq 17, psycopg's cancel() would block all threads while the network is down, so it is not used."""
-    if request.param:
-        monkeypatch.setitem(psycopg.capabilities._cache, "Connection.cancel_safe()", "libpq is too old")
-        monkeypatch.setattr(psycopg.Connection, "cancel", lambda connection: pytest.fail("this may block for long"))
 
 
 def test_running_statement_is_cancelled(libpq):

@@ -19,12 +19,11 @@ from django_pgqueue.exceptions import ClaimLost, Interrupted, TaskCancelled, Tas
 from django_pgqueue.execution.connection_limit import NoConnection
 from django_pgqueue.execution.current import current
 from django_pgqueue.worker.slots.job import format_job_stack
-from tests.execution.test_early_release import receiving
-from tests.execution.test_tracing import project  # noqa: F401
 from tests.support.app import tasks
 from tests.support.app.models import Mark
-from tests.support.helpers import backend, here, wait_for_sleeper
+from tests.support.helpers import backend, here, receiving, wait_for_sleeper
 from tests.support.slots import ended, submit
+from tests.support.tracing import project as project
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -180,7 +179,7 @@ def test_async_receiver_is_awaited(path):
         assert path.run(prepared.__len__).outcome.result == "1"
 
 
-def test_attempt_has_a_span_and_knows_its_job(path, project):  # noqa: F811
+def test_attempt_has_a_span_and_knows_its_job(path, project):
     def work():
         with project.tracer.start_as_current_span("inner"):
             raise ValueError(current.get().claim.job_id)

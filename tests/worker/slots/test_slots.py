@@ -19,7 +19,7 @@ from django_pgqueue.worker.slots.job import InFlightJob
 from tests.support.app import tasks
 from tests.support.app.models import Mark
 from tests.support.helpers import wait_until
-from tests.support.slots import ended, slot_threads, submit
+from tests.support.slots import ended, slot_threads, spin, submit
 from tests.support.stand_ins import RecordingCall
 
 pytestmark = [
@@ -35,11 +35,6 @@ def count_backends():
             "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()"
         )
         return cursor.fetchone()[0]
-
-
-def spin():
-    while True:
-        pass
 
 
 def query_forever():

@@ -18,10 +18,8 @@ from django_pgqueue.worker.slots.interrupter import Interrupter
 from tests.support.app import tasks
 from tests.support.app.models import Mark
 from tests.support.helpers import here, job_trigger, wait_for_sleeper, wait_until
+from tests.support.slots import ended, spin, submit
 from tests.support.workers import barrier
-
-from .test_interruption import libpq as libpq
-from .test_slots import ended, spin, submit
 
 pytestmark = [
     pytest.mark.django_db(transaction=True),

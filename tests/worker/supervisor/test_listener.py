@@ -16,6 +16,7 @@ from django_pgqueue.worker.supervisor.listener import Listener
 from django_pgqueue.worker.threads import Watchdog
 from tests.support.app.models import Mark
 from tests.support.app.worker_tasks import leave_mark
+from tests.support.dispatchers import in_flight
 from tests.support.helpers import (
     PATIENCE_SECONDS,
     database_alias,
@@ -29,8 +30,6 @@ from tests.support.helpers import (
 from tests.support.pooler import pgbouncer
 from tests.support.proxy import Proxy
 from tests.support.workers import listener
-
-from .test_dispatcher import in_flight
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

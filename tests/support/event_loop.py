@@ -1,0 +1,21 @@
+"""Run async jobs in the slots of the fixture ``make_slots``."""
+
+from django_pgqueue.worker.slots.job import InFlightJob
+
+from .app import tasks
+from .helpers import claim_one
+
+
+def make_job(slots, action, task=tasks.act_async):
+    name = f"act {id(action)}"
+    tasks.ACTS[name] = action
+    task.enqueue(name)
+    row = claim_one()
+    return InFlightJob(row, row.claim, (), slots.claim_table.add(row.claim), lease_expires_at=float("inf"))
+
+
+def submit(slots, *actions, task=tasks.act_async):
+    """Submit one job for each of *actions*, all at once."""
+    jobs = [make_job(slots, action, task) for action in actions]
+    slots.submit(jobs)
+    return jobs
