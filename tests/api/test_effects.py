@@ -552,6 +552,24 @@ def test_canceled_async_function_leaves_outcome_unknown(make_slots):
 
 
 @committing
+def test_interruption_that_leaves_the_connection_locked_is_recorded(make_slots):
+    """Python 3.14 can deliver an exception between acquiring psycopg's lock and entering its block."""
+    is_locked = threading.Event()
+
+    def charge():
+        connection.connection.lock.acquire()
+        is_locked.set()
+        spin()
+
+    job = submit(make_slots(1), lambda: once("charge", charge))
+    assert is_locked.wait(30)
+
+    job.interrupt(TaskTimeout)
+
+    assert (ended(job).outcome.attempt_outcome, effect_status()) == ("timeout", "unknown")
+
+
+@committing
 def test_cancellation_does_not_prevent_recording(make_slots):
     """The thread that records the outcome is busy when the task is canceled."""
 
@@ -611,9 +629,12 @@ def test_completed_effect_is_recorded_wherever_interrupted(make_slots, switching
         threading.Event().wait((number % 20) / 4000)
         gives_up_at = time.monotonic() + PATIENCE_SECONDS
         while job.attempted is None:
-            assert time.monotonic() < gives_up_at, "the task is stuck"
+            assert time.monotonic() < gives_up_at, f"the task is stuck in {list(job.code.frames())}"
             job.interrupt(TaskTimeout)
-            threading.Event().wait(0.05)
+            # A worker also leaves time to clean up. A second exception in the rollback can block it for good.
+            repeats_at = time.monotonic() + (1 if job.code._sent else 0.01)
+            while job.attempted is None and time.monotonic() < repeats_at:
+                threading.Event().wait(0.002)
             if job.code._sent == 2 and job.attempted is None:
                 job.code._sent = 1  # A destructor swallowed it; a real worker would replace the process.
 

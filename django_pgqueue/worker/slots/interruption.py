@@ -151,6 +151,9 @@ class SyncCall:
             error = raised
         has_returned = error is None
         try:
+            if self._sent:  # Nothing would interrupt *finalize* while it waits for a lock that was left behind.
+                for wrapper in list(self._wrappers):
+                    _unlock(wrapper)
             finalized = finalize(returned, error)
         finally:
             del error  # Break the reference cycle between this frame and the traceback.
