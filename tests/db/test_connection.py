@@ -4,10 +4,11 @@ import logging
 import random
 import threading
 import time
+from contextlib import contextmanager
 
 import psycopg
 import pytest
-from django.db import connections
+from django.db import connections, transaction
 
 from django_pgqueue.core.outcomes import Succeeded
 from django_pgqueue.db import claim as claiming
@@ -166,6 +167,15 @@ class TestAborting:
             assert ask(session, "SELECT pg_backend_pid()") == [(backend,)]
 
 
+@contextmanager
+def without_autovacuum():
+    """PostgreSQL compares the generic plan with earlier custom plans, so the statistics must not change."""
+    with transaction.atomic():
+        tables = ", ".join(name for name in connections["default"].introspection.table_names() if "pgqueue" in name)
+        here(f"LOCK TABLE {tables} IN SHARE UPDATE EXCLUSIVE MODE")
+        yield
+
+
 class TestPrepared:
     """Statements that are slower to plan than to run are prepared, except those that need to see their fences."""
 
@@ -192,7 +202,7 @@ class TestPrepared:
         """The plan does not depend on the known ranges, and planning takes longer than the scan."""
         enqueue_jobs(count)
 
-        with worker_session() as session:
+        with worker_session() as session, without_autovacuum():
             for _ in range(20):
                 known = [scan.ScanWindow("default", priority) for priority in range(count)]
                 scan.scan_windows(session.connection, known, names)
@@ -209,7 +219,7 @@ class TestPrepared:
             enqueue_jobs(20_000 // count, queue_name=name)
         here("ANALYZE django_pgqueue_job")
 
-        with worker_session() as session:
+        with worker_session() as session, without_autovacuum():
             ranges = [
                 queue_range._replace(cursor_at=scan_cursor)
                 for queue_range in claiming.scan_queues(session.connection, names)
