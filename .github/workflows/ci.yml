@@ -1,0 +1,47 @@
+# Every check is a stage of .ci/run, so that it can be repeated on any machine.
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+  schedule:
+    - cron: "17 4 * * 1"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.workflow }}-${{ github.event_name }}-${{ github.ref }}
+  cancel-in-progress: ${{ github.event_name == 'pull_request' }}
+
+jobs:
+  check:
+    name: ${{ matrix.stage }}
+    runs-on: ubuntu-latest
+    timeout-minutes: 45
+    container:
+      # .ci/run installs Debian's packages as root, and Debian 12 has the oldest supported PostgreSQL.
+      image: python:3.11-bookworm
+      # Tests leave orphans that must be reaped, and create PID namespaces. PostgreSQL and Chromium need shared memory.
+      options: --init --privileged --shm-size 2g
+    strategy:
+      fail-fast: false
+      matrix:
+        stage: [lint, docs, demo, test, django60, django52, lowest, chaos, system, prerelease]
+        exclude:
+          # Another project's pre-release must not block a change, so only weekly and manual runs include them.
+          - stage: ${{ (github.event_name == 'push' || github.event_name == 'pull_request') && 'prerelease' || '' }}
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0 # The upgrade tests read the releases from the history.
+          persist-credentials: false
+      - name: Let Git read a checkout that another user owns
+        run: git config --system --add safe.directory "$GITHUB_WORKSPACE"
+      - name: Install micromamba, which provides Python 3.13 and 3.14
+        uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      - run: .ci/run ${{ matrix.stage }}
