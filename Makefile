@@ -14,7 +14,7 @@ unexport PYTHONDONTWRITEBYTECODE
 BENCHMARKS = drain enqueue latency idle
 PEERS = graphile-worker,pgqueuer,django-tasks-db
 
-.PHONY: help demo run test test-all chaos bench lint docs screenshots
+.PHONY: help demo run test test-all chaos bench lint docs screenshots release
 
 help:
 	@echo "make demo      place orders, run a worker, deliver mails, check them all"
@@ -22,10 +22,11 @@ help:
 	@echo "make test      the fast tests, which need nothing but Python"
 	@echo "make test-all  every test; some need PgBouncer, RabbitMQ, Chromium, npm, PyPI, git history or time"
 	@echo "make chaos     one minute of random faults; MINUTES=20 for longer"
-	@echo "make bench     compare with three other queues, in about ten minutes; see docs/topics/performance.md"
+	@echo "make bench     compare with three other queues, in about ten minutes; see docs/topics/benchmarks.md"
 	@echo "make lint      ruff and mypy"
 	@echo "make docs      the documentation site, in _site/; fails on broken links"
 	@echo "make screenshots  the pictures in docs/images; needs Chromium"
+	@echo "make release   build and check the wheel and the sdist, in dist/; uploads nothing"
 
 demo: $(VENV)/.demo
 	@$(MANAGE) demo
@@ -64,6 +65,15 @@ docs: $(VENV)/.docs
 screenshots: $(VENV)/.browser
 	@SCREENSHOTS=docs/images $(VENV)/bin/python -m pytest -q -m browser tests/browser/test_screenshots.py tests/browser/test_overview.py
 
+# The build includes every file that Git doesn't ignore, whether or not it is committed.
+release: $(VENV)/.release
+	@test -z "$$(git status --porcelain)" || { echo "Commit or remove these changes first:"; git status --short; exit 1; }
+	@rm -rf dist
+	@$(VENV)/bin/python -m build --quiet
+	@$(VENV)/bin/python -m twine check --strict dist/* || { rm -rf dist; exit 1; }
+	@RELEASE_FILES=dist $(VENV)/bin/python -m pytest -q -m "" tests/meta/test_package.py || { rm -rf dist; exit 1; }
+	@ls dist/*
+
 $(VENV)/.demo: pyproject.toml $(VENV)/.created
 	@echo "Installing the packages that the demo needs into $(VENV)/"
 	@$(PIP) install --editable ".[demo]"
@@ -86,6 +96,10 @@ $(VENV)/.docs: pyproject.toml $(VENV)/.created
 
 $(VENV)/.lint: pyproject.toml $(VENV)/.created
 	@$(PIP) install --editable ".[test,lint]"
+	@touch $@
+
+$(VENV)/.release: $(VENV)/.test
+	@$(PIP) install "build>=1.4" twine
 	@touch $@
 
 $(VENV)/.created:

@@ -1,5 +1,11 @@
-"""Build the sdist and the wheel, and install the wheel in a new project. Requires a package index."""
+"""
+Build the sdist and the wheel, and install the wheel in a new project. Requires a package index.
 
+``make release`` sets RELEASE_FILES to the directory of the files that it has built, which are then checked instead.
+"""
+
+import os
+import re
 import sys
 import tarfile
 import tomllib
@@ -7,6 +13,7 @@ import zipfile
 from pathlib import Path
 
 import pytest
+from packaging.version import Version
 
 from django_pgqueue import __version__
 from tests.support.documents import ROOT
@@ -15,11 +22,15 @@ from tests.support.projects import Project, follow_quickstart
 
 pytestmark = pytest.mark.slow
 
+RELEASE_FILES = os.environ.get("RELEASE_FILES")
+
 
 # Session-scoped, because pytest-django runs the test that uses a database separately from the others.
 @pytest.fixture(scope="session")
 def built(tmp_path_factory):
     """Return the directory that holds the sdist and the wheel built from it."""
+    if RELEASE_FILES:
+        return ROOT / RELEASE_FILES
     directory = tmp_path_factory.mktemp("built")
     # One environment with only the declared requirements serves both builds.
     requirements = tomllib.loads((ROOT / "pyproject.toml").read_text())["build-system"]["requires"]
@@ -40,6 +51,20 @@ def files_of(directory):
         for path in (ROOT / directory).rglob("*")
         if path.is_file() and "__pycache__" not in path.parts
     }
+
+
+def test_version_agrees_with_changelog():
+    newest, *earlier = re.findall(r"^## (.+)", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)
+    number, is_in_development, _ = __version__.partition(".dev")
+
+    if is_in_development:
+        assert not RELEASE_FILES, f"{__version__} is a development version. Set __version__ to {number}."
+        assert newest == "Unreleased", f"The version is {__version__}, so the changelog must begin with 'Unreleased'."
+    else:
+        assert re.fullmatch(rf"{re.escape(number)} \(\d{{4}}-\d\d-\d\d\)", newest), (
+            f"The changelog must begin with '{number} (YYYY-MM-DD)', not '{newest}'."
+        )
+    assert Version(number) > max(Version(heading.split()[0]) for heading in earlier)
 
 
 def test_wheel_contains_exactly_the_package(wheel):
