@@ -6,7 +6,7 @@ instance for each thread, and new ones when settings change, so instances hold o
 """
 
 import logging
-from collections.abc import Iterable, Iterator, Mapping, Sequence, Sized
+from collections.abc import Iterable, Iterator, Sequence, Sized
 from contextlib import contextmanager, nullcontext, suppress
 from copy import deepcopy
 from datetime import datetime
@@ -15,24 +15,23 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from django.core.checks import CheckMessage
-from django.db import ProgrammingError, connections, router, transaction
+from django.db import ProgrammingError, connections, transaction
 from django.db.transaction import TransactionManagementError
 
 from . import registry
 from .checks import check_backend
 from .compat import (
-    BaseTaskBackend,
     Task,
     TaskResult,
     TaskResultDoesNotExist,
     alters_data,
-    loadable_backends,
     should_send,
     task_backends,
     task_enqueued,
 )
 from .core import serialization
-from .core.conf import MAX_QUEUE_NAME_LENGTH, MAX_TASK_PATH_LENGTH, Options, backend_options, is_queue_name
+from .core.backends import ConfiguredBackend
+from .core.conf import MAX_QUEUE_NAME_LENGTH, MAX_TASK_PATH_LENGTH, is_queue_name
 from .core.job_result import DependencyCounts
 from .core.keys import NO_KEYS, Keys, resolve_keys, validate_key
 from .core.serialization import EncodedCall, NormalizedCall
@@ -42,7 +41,8 @@ from .db import actions
 from .db.base import is_schema_missing
 from .db.dependencies import enqueue as dependencies
 from .db.dependencies import reports
-from .db.enqueue import Inserted, NewJob, insert_job
+from .db.enqueue import Inserted, insert_job
+from .db.job_columns import NewJob
 from .db.reconnect import migrate_command
 from .db.result_wait import why_waiting_is_endless
 from .exceptions import JobKeyHeld, UnknownDependency
@@ -58,7 +58,7 @@ MAX_ID = 2**63 - 1
 MAX_VALIDATED_TASKS = 1_000  # size of the cache of validated tasks
 
 
-class PgQueueBackend(BaseTaskBackend):
+class PgQueueBackend(ConfiguredBackend):
     """Store jobs in PostgreSQL. A job is enqueued in the caller's transaction."""
 
     task_class = OurTask
@@ -71,25 +71,7 @@ class PgQueueBackend(BaseTaskBackend):
 
     def __init__(self, alias: str, params: dict[str, Any]) -> None:
         super().__init__(alias, params)
-        self.options = backend_options(params)
         self._valid: dict[int, Task] = {}  # by id()
-        if isinstance(given := params.get("QUEUES"), str):
-            self.queues = {given}  # Django would split the string into characters
-
-    @cached_property
-    def settings(self) -> Options:
-        """The validated options. ``ImproperlyConfigured`` is raised here, not in __init__(), so that checks can run."""
-        return Options.parse(self.alias, self.options)
-
-    @property
-    def database(self) -> str:
-        """The alias of the database that holds this backend's jobs."""
-        return self.settings.database or router.db_for_write(self._job)
-
-    def uses_database(self, alias: str) -> bool:
-        """Whether this backend's jobs are in *alias*. Other backends call this, so invalid options don't raise."""
-        named = self.options.get("DATABASE") if isinstance(self.options, Mapping) else None
-        return (named or router.db_for_write(self._job)) == alias
 
     @property
     def jobs(self) -> "JobManager":
@@ -101,17 +83,6 @@ class PgQueueBackend(BaseTaskBackend):
         from .models import Job
 
         return Job
-
-    def foreign_queues(self) -> set[str]:
-        """Return the queues of the `sibling_backends`, which workers of this backend don't serve."""
-        return {name for other in self.sibling_backends() for name in other.queues}
-
-    def sibling_backends(self) -> "list[PgQueueBackend]":
-        """Return the other PgQueueBackends that use the same database."""
-        return [other for other in self._others() if other.uses_database(self.database)]
-
-    def _others(self) -> "list[PgQueueBackend]":
-        return [other for other in our_backends() if other.alias != self.alias]
 
     def validate_task(self, task: Task) -> None:
         if not is_queue_name(task.queue_name):
@@ -320,7 +291,7 @@ class PgQueueBackend(BaseTaskBackend):
         typed, limit = options_of(task).keeps_types, self.settings.max_json_bytes
         return serialization.normalize_call(task.func, task.takes_context, args, kwargs, typed=typed, max_bytes=limit)
 
-    def _new_job(self, task: Any, call: EncodedCall) -> NewJob:
+    def _new_job(self, task: Task, call: EncodedCall) -> NewJob:
         registry.check_reachable(task)
         options = options_of(task)
         return NewJob(
@@ -337,11 +308,6 @@ class PgQueueBackend(BaseTaskBackend):
             on_dependency_failure=options.on_dependency_failure if options.depends_on else None,
             **self.job_options(task),
         )
-
-
-def our_backends() -> list[PgQueueBackend]:
-    """Return the backends in TASKS that are a `PgQueueBackend`."""
-    return [backend for backend in loadable_backends() if isinstance(backend, PgQueueBackend)]
 
 
 def _job_id(result_id: object) -> int:

@@ -28,16 +28,17 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import Context
-from typing import Any, Protocol
+from typing import Any
 
 from django.apps import apps
 from django.core.checks import CheckMessage, Error, Warning, register
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import get_commands
 from django.db import connections, router
+from django.db.backends.base.base import BaseDatabaseWrapper
 from django.utils.connection import ConnectionDoesNotExist
 
-from .compat import loadable_backends
+from .core.backends import ConfiguredBackend, our_backends
 from .core.conf import MAX_QUEUE_NAME_LENGTH, Options, ignored_keys, is_queue_name, problems, tenant_apps
 from .db.base import may_reach_standby
 from .execution import middleware
@@ -49,18 +50,7 @@ PREFIX = "django_pgqueue"
 KNOWN_TRANSPORTS = ("amqp", "amqps", "pyamqp", "memory")  # the last is for tests
 
 
-class Backend(Protocol):
-    """The part of `PgQueueBackend` that the checks use."""
-
-    alias: str
-    queues: set[str]
-    options: dict[str, Any]
-
-    @property
-    def database(self) -> str: ...
-
-
-def check_backend(backend: Backend, others: Iterable[Backend]) -> list[CheckMessage]:
+def check_backend(backend: ConfiguredBackend, others: Iterable[ConfiguredBackend]) -> list[CheckMessage]:
     """Check *backend*, its database, and that it shares no queue with the *others*."""
     where = f"TASKS[{backend.alias!r}]"
     if not apps.is_installed(PREFIX):
@@ -78,7 +68,7 @@ def check_backend(backend: Backend, others: Iterable[Backend]) -> list[CheckMess
     ]
 
 
-def _check_configuration(where: str, backend: Backend) -> list[CheckMessage]:
+def _check_configuration(where: str, backend: ConfiguredBackend) -> list[CheckMessage]:
     found: list[CheckMessage] = [
         Error(f"{where}['OPTIONS']: {message}", id=f"{PREFIX}.E001") for message in problems(backend.options)
     ]
@@ -108,12 +98,12 @@ def _check_middleware(where: str, options: Options) -> Iterable[CheckMessage]:
         yield Error(f"{where}['OPTIONS']['MIDDLEWARE']: {error}", id=f"{PREFIX}.E010")
 
 
-def _check_ignored_keys(where: str, backend: Backend) -> Iterable[CheckMessage]:
+def _check_ignored_keys(where: str, backend: ConfiguredBackend) -> Iterable[CheckMessage]:
     for key, advice in ignored_keys(backend.alias).items():
         yield Warning(f"{where}[{key!r}] has no effect.", hint=advice, id=f"{PREFIX}.W006")
 
 
-def _check_messages(where: str, backend: Backend, options: Options) -> Iterable[CheckMessage]:
+def _check_messages(where: str, backend: ConfiguredBackend, options: Options) -> Iterable[CheckMessage]:
     if options.broker_url is None:
         return
     if backend.queues and options.message_queue not in backend.queues:
@@ -208,7 +198,7 @@ def _outside_any_tenant(question: Callable[[str], bool], alias: str) -> bool:
         return thread.submit(Context().run, ask).result()
 
 
-def _is_stricter_than_read_committed(connection: Any) -> bool:
+def _is_stricter_than_read_committed(connection: BaseDatabaseWrapper) -> bool:
     options = connection.settings_dict.get("OPTIONS", {})
     level = options.get("isolation_level")
     if level is not None:
@@ -220,7 +210,9 @@ def _is_stricter_than_read_committed(connection: Any) -> bool:
     )
 
 
-def _check_queues_are_not_shared(backend: Backend, others: Iterable[Backend]) -> Iterable[CheckMessage]:
+def _check_queues_are_not_shared(
+    backend: ConfiguredBackend, others: Iterable[ConfiguredBackend]
+) -> Iterable[CheckMessage]:
     """Two backends on one database must not have a queue in common, because a job belongs to only one of them."""
     for other in others:
         if other.alias > backend.alias:
@@ -282,7 +274,7 @@ def check_queries_are_not_cached(app_configs: Any = None, **kwargs: Any) -> Iter
 
 @register("pgqueue_doctor", deploy=True)
 def check_sessions_are_not_pooled(app_configs: Any = None, **kwargs: Any) -> Iterable[CheckMessage]:
-    ours: list[Any] = [each for each in loadable_backends() if hasattr(type(each), "jobs")]
+    ours = our_backends()
     with suppress(ImproperlyConfigured):  # E001 reports it
         if not all(backend.settings.reuse_connections for backend in ours):
             yield from warnings_without_reuse()

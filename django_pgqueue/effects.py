@@ -24,6 +24,7 @@ from typing import Any, Literal, TypeVar, get_args
 
 from asgiref.sync import sync_to_async
 from django.db import OperationalError, connections
+from django.db.backends.base.base import BaseDatabaseWrapper
 
 from .core import serialization
 from .core.backoff import DoublingDelay
@@ -42,7 +43,7 @@ from .db.base import (
     run_unwrapped,
 )
 from .exceptions import ClaimLost, Fail, Hold, Snooze
-from .execution.committing import committing, is_in_test
+from .execution.committing import committing, is_from_test_case, is_in_test
 from .execution.current import current
 
 logger = logging.getLogger("django_pgqueue")
@@ -304,9 +305,9 @@ def _open_transactions() -> list[Any]:
     ]
 
 
-def _is_open(connection: Any) -> bool:
+def _is_open(connection: BaseDatabaseWrapper) -> bool:
     if is_in_test(connection):
-        return any(not block._from_testcase for block in connection.atomic_blocks)
+        return not all(map(is_from_test_case, connection.atomic_blocks))
     return not connection.get_autocommit() or is_in_transaction(connection)
 
 
@@ -317,7 +318,7 @@ def _check_no_open_transactions() -> None:
 
 def default_database() -> str:
     from .models import Job
-    from .models.managers import jobs_database
+    from .models.databases import jobs_database
 
     return jobs_database(Job)
 

@@ -23,6 +23,7 @@ import psycopg
 from asgiref import sync
 from asgiref.sync import AsyncToSync, SyncToAsync
 from django.db import connections
+from django.db.backends.base.base import BaseDatabaseWrapper
 
 from .backend import PgQueueBackend
 from .compat import Task, is_running_tests
@@ -30,7 +31,8 @@ from .core.context import Context
 from .core.job_result import JobResult
 from .db import base, running
 from .db.base import ERRORS, fetch, is_read_only, run_unwrapped, sqlstate_of
-from .db.enqueue import Inserted, NewJob
+from .db.enqueue import Inserted
+from .db.job_columns import NewJob
 from .db.reconnect import LONGEST_PAUSE_SECONDS, Outage
 from .exceptions import ClaimLost
 from .execution.committing import committing, is_in_test
@@ -168,7 +170,7 @@ def _insert_once(backend: PgQueueBackend, task: Task, job: NewJob) -> Inserted:
 
 
 @contextmanager
-def _as_alias(alias: str, connection: Any) -> Iterator[None]:
+def _as_alias(alias: str, connection: BaseDatabaseWrapper) -> Iterator[None]:
     own, connections[alias] = connections[alias], connection
     try:
         yield
@@ -208,7 +210,7 @@ def _check_claim() -> None:
             raise ClaimLost
 
 
-def _close_if_broken(wrapper: Any) -> None:
+def _close_if_broken(wrapper: BaseDatabaseWrapper) -> None:
     """Close *wrapper* if its session has ended. This needs no query unless the server has sent something unasked."""
     if (
         wrapper.vendor != "postgresql"

@@ -39,7 +39,13 @@ from .core.context import Context
 from .core.job_result import JobResult, Progress
 from .core.keys import KEY_NAMES, IfExists, OnFailure, compile_key, parameters_in_braces
 from .core.parsing import Duration
-from .core.task_options import MAX_TIMEOUT_SECONDS, Dependency, ErrorClasses, OnDependencyFailure, TaskOptions
+from .core.task_options import (
+    MAX_TIMEOUT_SECONDS,
+    Dependency,
+    ErrorClasses,
+    OnDependencyFailure,
+    TaskWithOptions,
+)
 
 __all__ = ["MAX_TIMEOUT_SECONDS", "Context", "InvalidTaskOption", "JobResult", "Progress", "Task", "rerouted", "task"]
 
@@ -55,7 +61,7 @@ class InvalidTaskOption(InvalidTask, ValueError):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Task(TaskOptions, DjangoTask, Generic[P, R]):
+class Task(TaskWithOptions, Generic[P, R]):
     """
     A function that can be enqueued. ``Task[P, R]`` has the parameters *P*, without a context, and returns *R*.
 

@@ -18,7 +18,7 @@ except ImportError as error:
 
 from .db.base import is_lock_conflict, is_schema_missing
 from .models import Job
-from .models.managers import jobs_database
+from .models.databases import jobs_database
 from .monitoring.prometheus import StatsCollector
 from .problems import locked_tables
 

@@ -29,14 +29,14 @@ from django.utils import timezone
 from django.utils.decorators import method_decorator
 from django.views.decorators.debug import sensitive_post_parameters
 
-from django_pgqueue.backend import our_backends
+from django_pgqueue.core.backends import our_backends
 from django_pgqueue.core.formatting import AtLeast
 from django_pgqueue.exceptions import JobBusy, JobKeyHeld
 from django_pgqueue.models import Job
 from django_pgqueue.models.calls import call_of
 from django_pgqueue.models.dependencies import failed_dependencies_of
 from django_pgqueue.models.effects import holding_effect
-from django_pgqueue.models.managers import Changed, JobQuerySet
+from django_pgqueue.models.querysets import Changed, JobQuerySet
 from django_pgqueue.models.slices import has_id
 
 from . import job_detail

@@ -21,7 +21,7 @@ from django.utils.translation import gettext, pgettext_lazy
 from django.utils.translation import gettext_lazy as _
 
 from django_pgqueue import registry
-from django_pgqueue.backend import our_backends
+from django_pgqueue.core.backends import our_backends
 from django_pgqueue.core.states import Status
 from django_pgqueue.db import scan
 from django_pgqueue.db.base import Connection, fetch

@@ -27,7 +27,7 @@ from django_pgqueue.core.queues import Queues
 from django_pgqueue.core.states import Status
 from django_pgqueue.db.base import is_lock_conflict
 from django_pgqueue.models import Job, Pause, Worker
-from django_pgqueue.models.managers import jobs_database
+from django_pgqueue.models.databases import jobs_database
 from django_pgqueue.models.stats import QueueStats, Stats, TimeStats
 from django_pgqueue.monitoring.recent import last_hour
 from django_pgqueue.problems.detection import detect_problems, read_transaction

@@ -11,7 +11,7 @@ from django.utils.safestring import SafeString
 from django.utils.translation import gettext, ngettext
 from django.utils.translation import gettext_lazy as _
 
-from django_pgqueue.backend import PgQueueBackend, our_backends
+from django_pgqueue.core.backends import ConfiguredBackend, our_backends
 from django_pgqueue.core.queues import Queues
 from django_pgqueue.db import paused_queues
 from django_pgqueue.functions import ClockTimestamp
@@ -57,7 +57,7 @@ class PauseForm(forms.ModelForm):
         return name
 
 
-def _accepts_queue(backend: PgQueueBackend, queue_name: str) -> bool:
+def _accepts_queue(backend: ConfiguredBackend, queue_name: str) -> bool:
     return not backend.queues or queue_name in backend.queues
 
 

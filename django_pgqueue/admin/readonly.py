@@ -15,7 +15,7 @@ from django.utils.text import capfirst
 from django.utils.translation import gettext
 
 from django_pgqueue.models import Job
-from django_pgqueue.models.managers import jobs_database
+from django_pgqueue.models.databases import jobs_database
 
 
 def unsupported_database_message(alias: str) -> str:

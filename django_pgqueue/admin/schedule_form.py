@@ -14,10 +14,10 @@ from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
 from django_pgqueue import registry
-from django_pgqueue.backend import our_backends
 from django_pgqueue.compat import InvalidTask, Task
 from django_pgqueue.core import cron
 from django_pgqueue.core.annotations import with_annotated_types
+from django_pgqueue.core.backends import our_backends
 from django_pgqueue.core.conf import MAX_QUEUE_NAME_LENGTH
 from django_pgqueue.core.edits import Call, Edit, edited_keys
 from django_pgqueue.core.keys import Keys

@@ -22,6 +22,7 @@ from datetime import UTC, datetime
 from inspect import iscoroutinefunction
 from typing import Any
 
+from django_pgqueue.compat import TaskResult
 from django_pgqueue.exceptions import Retry
 
 from .parsing import Duration, parse_duration
@@ -96,7 +97,9 @@ def is_backoff(value: object) -> bool:
     return True
 
 
-def delay_after_error(rule: Backoff | None, attempt: int, error: BaseException, task_result: Any) -> float | None:
+def delay_after_error(
+    rule: Backoff | None, attempt: int, error: BaseException, task_result: TaskResult
+) -> float | None:
     """
     Return the delay in seconds after *error* failed attempt number *attempt*, or ``None`` if the job is not retried.
 

@@ -196,7 +196,7 @@ class TaskCounters:
             self.of(row["queue_name"], row["task_path"]).add(Counts.of([row]))
 
 
-class Totals:
+class RunningTotals:
     """
     Monotonic counts for up to MAX_TASKS tasks, plus OTHERS. *text* is the result of an earlier `to_json`.
 

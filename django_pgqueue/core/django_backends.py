@@ -11,17 +11,20 @@ from typing import Any
 
 from django.utils import timezone
 
-from django_pgqueue.compat import DummyBackend, ImmediateBackend, Task
+from django_pgqueue.compat import BaseTaskBackend, DummyBackend, ImmediateBackend, Task
 
 from . import serialization, typed_values
 from .serialization import NormalizedCall
+from .task_options import TaskWithOptions
 
 
-def is_in_memory(backend: Any) -> bool:
+def is_in_memory(backend: BaseTaskBackend) -> bool:
     return isinstance(backend, ImmediateBackend | DummyBackend)
 
 
-def normalize(backend: Any, task: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> NormalizedCall:
+def normalize(
+    backend: BaseTaskBackend, task: TaskWithOptions, args: Sequence[Any], kwargs: dict[str, Any]
+) -> NormalizedCall:
     """Return a call of *task*. Raise for what PgQueueBackend would refuse, so that tests notice it."""
     typed = task.keeps_types and is_in_memory(backend)
     call = serialization.normalize_call(task.func, task.takes_context, args, kwargs, typed=typed)
@@ -29,12 +32,12 @@ def normalize(backend: Any, task: Any, args: Sequence[Any], kwargs: dict[str, An
     return call
 
 
-def with_run_after(task: Any) -> Any:
+def with_run_after(task: TaskWithOptions) -> Task:
     """Return *task* with the only kind of *run_after* that Django knows, a datetime."""
     return task if task.run_in is None else task.using(run_after=timezone.now() + timedelta(seconds=task.run_in))
 
 
-def enqueue_in_memory(backend: Any, task: Any, call: NormalizedCall) -> Any:
+def enqueue_in_memory(backend: BaseTaskBackend, task: Any, call: NormalizedCall) -> Any:
     """Enqueue *call* on a backend that `is_in_memory`."""
     task = with_run_after(task)
     if not task.keeps_types:
@@ -50,13 +53,13 @@ def enqueue_in_memory(backend: Any, task: Any, call: NormalizedCall) -> Any:
     return result
 
 
-def _with_typed_call(task: Any) -> Any:
+def _with_typed_call(task: Task) -> Task:
     """Return an equal task whose ``call()`` takes and returns JSON, as ImmediateBackend expects."""
 
     def call(*args: Any, **kwargs: Any) -> Any:
         return serialization.plain(task.call(*_restored(list(args)), **_restored(kwargs)))
 
-    copy = task.using()
+    copy: Any = task.using()
     copy.call = call
     return copy
 

@@ -8,6 +8,8 @@ from decimal import Decimal
 from typing import Any, TypeVar
 from zoneinfo import ZoneInfo
 
+from django_pgqueue.compat import Task
+
 from . import serialization
 from .keys import CallKey, Keys, current_group
 from .serialization import signature_of
@@ -38,7 +40,7 @@ class Edit:
     def replaces_call(self) -> bool:
         return self.args is not None and self.kwargs is not None
 
-    def apply(self, task: Any, old: Call) -> Call:
+    def apply(self, task: Task, old: Call) -> Call:
         """Return the call of *task* that this edit makes of *old*. Arguments keep their types; see `_keep_types`."""
         names = positional_names(task)
         args = list(old[0] if self.args is None else self.args)
@@ -60,7 +62,7 @@ class Edit:
         return list(map(typed, labels, args)), {name: typed(name, value) for name, value in kwargs.items()}
 
 
-def positional_names(task: Any) -> list[str]:
+def positional_names(task: Task) -> list[str]:
     """Return the names of the parameters of *task* that can be passed by position, without its context."""
     parameters = signature_of(task.func).parameters.values()
     names = [each.name for each in parameters if each.kind in (each.POSITIONAL_ONLY, each.POSITIONAL_OR_KEYWORD)]
@@ -101,7 +103,7 @@ def _in_zone_of(old: Any, new: Any) -> Any:
     return new
 
 
-def edited_keys(task: Any, stored: Keys, old: Call | None, new: Call) -> Keys:
+def edited_keys(task: Task, stored: Keys, old: Call | None, new: Call) -> Keys:
     """
     Return the keys of a job of *task* whose call changes from *old*, if that is readable, to *new*.
 
@@ -120,8 +122,8 @@ def edited_keys(task: Any, stored: Keys, old: Call | None, new: Call) -> Keys:
 
     job_key, lane = stored
     options = options_of(task)
-    if isinstance(options.job_key, CallKey):
-        job_key = recomputed(job_key, lambda call: task.job_key.of(*call))
+    if isinstance(key := options.job_key, CallKey):
+        job_key = recomputed(job_key, lambda call: key.of(*call))
     if isinstance(options.order_key, CallKey) or isinstance(options.limit_key, CallKey):
         lane = recomputed(lane, lambda call: current_group(task, None, lambda: call), lambda each: each and each.name)
     return Keys(job_key, lane)

@@ -7,6 +7,8 @@ from itertools import islice
 from types import CodeType
 from typing import Any, NoReturn
 
+from django_pgqueue.compat import Task
+
 CELERY_ATTRIBUTES = {
     "apply_async": "Write {name}.using(...).enqueue(...).",
     "delay_on_commit": "Write {name}.enqueue(...). The job commits with the current transaction.",
@@ -25,7 +27,7 @@ class DelayAttribute:
     is the value replaced, by a function that raises a more helpful ``TypeError``.
     """
 
-    def __get__(self, task: Any, owner: type | None = None) -> Any:
+    def __get__(self, task: Task, owner: type | None = None) -> Any:
         if task is None:
             return None
         caller = sys._getframe(1)
@@ -33,7 +35,7 @@ class DelayAttribute:
             return partial(_refuse_delay, task.name)
         return vars(task)["delay"]
 
-    def __set__(self, task: Any, value: Any) -> None:
+    def __set__(self, task: Task, value: Any) -> None:
         vars(task)["delay"] = value
 
 

@@ -8,6 +8,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime
 from typing import Any, NamedTuple
 
+from django_pgqueue.compat import Task
+
 from . import serialization
 from .conf import max_json_bytes
 from .keys import resolve_keys
@@ -28,7 +30,7 @@ class ScheduledCall(NamedTuple):
 
 
 def scheduled_call(
-    task: Any, args: Sequence[Any], kwargs: Mapping[str, Any], tick_argument: str | None
+    task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], tick_argument: str | None
 ) -> ScheduledCall:
     """Return the stored form of a call. Raise ``TypeError`` or ``ValueError`` if *task* can't be scheduled with it."""
     _check_options(task)
@@ -59,7 +61,7 @@ def scheduled_call(
     )
 
 
-def _check_options(task: Any) -> None:
+def _check_options(task: Task) -> None:
     if options_of(task).depends_on:
         raise ValueError("depends_on names particular jobs, so it cannot apply to each run.")
     if isinstance(options_of(task).expires, datetime):
@@ -81,7 +83,7 @@ def _check_arguments(args: object, kwargs: object, tick_argument: object) -> Non
         raise ValueError(f"{tick_argument!r} is given twice: in kwargs, and as the tick's argument.")
 
 
-def _key_columns(task: Any, args: list[Any], kwargs: dict[str, Any], tick_argument: str | None) -> dict[str, Any]:
+def _key_columns(task: Task, args: list[Any], kwargs: dict[str, Any], tick_argument: str | None) -> dict[str, Any]:
     if not options_of(task).has_keys:
         return {}
     keys, others = (

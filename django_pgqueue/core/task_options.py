@@ -13,7 +13,7 @@ from typing import Any, ClassVar, Literal, cast, get_args
 from django.db.models import Model, QuerySet
 from django.utils import timezone
 
-from django_pgqueue.compat import TaskResult
+from django_pgqueue.compat import Task, TaskResult
 
 from . import hints, keys, serialization, typed_values
 from .backoff import Backoff, is_backoff, seconds
@@ -95,6 +95,10 @@ class TaskOptions:
         return {"if_exists": self.if_exists, "delay": seconds(self.delay), "max_delay": seconds(self.max_delay)}
 
 
+class TaskWithOptions(TaskOptions, Task):
+    """The base of `tasks.Task`, which this layer can't import."""
+
+
 def options_of(task: object) -> TaskOptions:
     """Return the options of *task*, which may be of Django's class or another backend's."""
     return task if isinstance(task, TaskOptions) else cast(TaskOptions, _ForeignOptions(task))
@@ -113,7 +117,7 @@ class _ForeignOptions:
 _DEFAULTS = TaskOptions()
 
 
-def parse(task: Any) -> dict[str, Any]:
+def parse(task: TaskWithOptions) -> dict[str, Any]:
     """Return the options of *task* that were given in another form than their fields have."""
     # An empty string comes from an environment variable that is not set.
     optional = ("max_attempts", "max_running", "rate_limit", "backoff", "timeout", "expires", "run_after")
@@ -210,7 +214,7 @@ def _is_job(value: Any) -> bool:
     return isinstance(value, Model) and value._meta.db_table == "django_pgqueue_job"  # models are a layer above
 
 
-def validate(task: Any) -> None:
+def validate(task: TaskWithOptions) -> None:
     """Validate the parsed options of *task*."""
     _validate_function(task)
     if isinstance(task.priority, bool) or not isinstance(task.priority, int):
@@ -244,7 +248,7 @@ def validate(task: Any) -> None:
     _validate_dependencies(task)
 
 
-def _validate_function(task: Any) -> None:
+def _validate_function(task: TaskWithOptions) -> None:
     if not callable(task.func) or not hasattr(task.func, "__module__") or not hasattr(task.func, "__qualname__"):
         raise ValueError(f"A task must be a function, not {task.func!r}.")
     if len(task.module_path) > MAX_TASK_PATH_LENGTH:
@@ -266,7 +270,7 @@ def _wrapped_function(function: Any) -> str | None:
     return None
 
 
-def _validate_times(task: Any) -> None:
+def _validate_times(task: TaskWithOptions) -> None:
     for name in ("run_after", "expires"):
         value = getattr(task, name)
         # A naive datetime is never converted to another time zone.
@@ -283,7 +287,7 @@ def _validate_times(task: Any) -> None:
         raise ValueError("expires must be later than run_after, or the job could never start.")
 
 
-def _validate_dependencies(task: Any) -> None:
+def _validate_dependencies(task: TaskWithOptions) -> None:
     if task.on_dependency_failure not in get_args(OnDependencyFailure):
         raise ValueError(
             f"on_dependency_failure must be 'wait', 'cancel' or 'run', not {task.on_dependency_failure!r:.80}."

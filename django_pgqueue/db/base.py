@@ -11,10 +11,11 @@ import re
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import lru_cache
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeGuard
 
 import django.db
 import psycopg
+from django.db.backends.base.base import BaseDatabaseWrapper
 from psycopg.pq import TransactionStatus
 
 IN_TEST = "django_pgqueue_in_test"  # the attribute that marks a connection on which `testing` simulates autocommit
@@ -87,9 +88,13 @@ class Connection(Protocol):
     def cursor(self) -> Any: ...
 
 
-def require_postgresql(connection: Any) -> None:
+def _is_djangos(connection: Connection) -> TypeGuard[BaseDatabaseWrapper]:
+    return hasattr(connection, "execute_wrappers")  # ``django.db.connection`` is a proxy, so isinstance() won't do
+
+
+def require_postgresql(connection: Connection) -> None:
     """Raise ``NotSupportedError`` if *connection* is Django's wrapper for a database other than PostgreSQL."""
-    if getattr(connection, "vendor", "postgresql") != "postgresql":
+    if _is_djangos(connection) and connection.vendor != "postgresql":
         raise django.db.NotSupportedError(
             f"This feature of django_pgqueue needs PostgreSQL, but the database {connection.alias!r} is "
             f"{connection.display_name}."
@@ -146,11 +151,11 @@ def _with_positional_placeholders(sql: str) -> tuple[str, tuple[str, ...]]:
     return PLACEHOLDER.sub(lambda match: "%s" if match[1] else "%%", sql), names
 
 
-def execute(connection: Any, sql: str) -> None:
+def execute(connection: Connection, sql: str) -> None:
     """Run *sql*, which may contain several statements, without parameters."""
     require_postgresql(connection)
     with connection.cursor() as cursor:
-        if not hasattr(connection, "execute_wrappers"):  # not Django's
+        if not _is_djangos(connection):
             cursor.execute(sql)
         elif sql.startswith(_TRANSACTION_CONTROL):
             connection.validate_no_broken_transaction()
@@ -164,7 +169,9 @@ def execute(connection: Any, sql: str) -> None:
                 session.prepare_threshold = threshold
 
 
-def run_unwrapped(connection: Any, sql: str, parameters: Mapping[str, Any] | None = None) -> list[list[tuple]]:
+def run_unwrapped(
+    connection: BaseDatabaseWrapper, sql: str, parameters: Mapping[str, Any] | None = None
+) -> list[list[tuple]]:
     """
     Run the statements in *sql* on Django's open *connection* in one round trip, and return the rows of each.
 
@@ -181,7 +188,7 @@ def run_unwrapped(connection: Any, sql: str, parameters: Mapping[str, Any] | Non
 
 
 @contextmanager
-def outermost_execute_wrapper(connection: Any, wrapper: Callable[..., Any]) -> Iterator[None]:
+def outermost_execute_wrapper(connection: BaseDatabaseWrapper, wrapper: Callable[..., Any]) -> Iterator[None]:
     """
     Apply *wrapper* to the queries on Django's *connection*, outside the project's own execute wrappers.
 

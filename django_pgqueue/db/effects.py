@@ -17,6 +17,7 @@ from django_pgqueue.core.outcomes import Claim
 from . import actions
 from .base import Connection, change, fetch, text_for
 from .fence import TOKEN
+from .pruning import Pruned
 
 STANDALONE_TIMEOUT_SECONDS = 300.0  # how long an effect outside a job counts as in progress
 KEPT_SECONDS = 30 * 86_400.0  # retention from the start of an effect; it is never deleted before its job
@@ -282,12 +283,6 @@ def _write_and_unhold(connection: Connection, sql: str, parameters: dict[str, An
     if rows and (held := json.loads(rows[0][0])):
         actions.UNHOLD.change(connection, held)
     return bool(rows)
-
-
-class Pruned(NamedTuple):
-    deleted: int
-    last_id: int | None  # the next batch starts after this id
-    finished: bool  # whether no later effect can be old enough
 
 
 def prune(connection: Connection, after: int, limit: int, older_than: float = KEPT_SECONDS) -> Pruned:

@@ -266,20 +266,23 @@ def insert_job(connection: Connection, job: NewJob, notify: Notify = "asleep") -
     If that job is waiting, it does not start before the caller's transaction ends; see MAX_POSTPONE_SECONDS.
     """
     variant, parameters = _prepare(job, notify)
-    sql = insert_sql(variant, job.run_after is job.run_in is job.delay is None and notify == "asleep")
+    is_due_now = job.run_after is None and job.run_in is None and job.delay is None
+    sql = insert_sql(variant, is_due_now and notify == "asleep")
     while True:
-        for job_id, created_at, _ in fetch(connection, sql, parameters):
+        if inserted := fetch(connection, sql, parameters):
+            job_id, created_at, _ = inserted[0]
             return Inserted(job_id, (int.from_bytes(created_at, signed=True) + _YEAR_2000) / 1e6)
         assert job.job_key is not None  # otherwise there is no conflict
         # Only a new statement sees a holder that was committed while the insert waited for it.
         if variant.replaces:
             holders = _replace(connection, variant, parameters) or fetch(connection, defer_sql(variant), parameters)
-            for job_id, created_at, _ in holders:
+            if holders:
+                job_id, created_at, _ = holders[0]
                 return Inserted(job_id, created_at, is_new=False)
         else:
             holders_by_key, _ = _holders(connection, job, [job.job_key], notify)
-            for holder in holders_by_key.values():
-                return holder
+            if holders_by_key:
+                return next(iter(holders_by_key.values()))
         # The holder finished, expired or was released in the meantime. Try again.
 
 

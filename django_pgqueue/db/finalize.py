@@ -21,6 +21,7 @@ from functools import partial
 from itertools import groupby
 from typing import Any
 
+from django_pgqueue.core.errors import get_class_path
 from django_pgqueue.core.outcomes import (
     Cancelled,
     Claim,
@@ -34,7 +35,6 @@ from django_pgqueue.core.outcomes import (
     Retried,
     Snoozed,
     Succeeded,
-    get_class_path,
 )
 from django_pgqueue.exceptions import Interrupted, UnstorableResult
 

@@ -385,7 +385,7 @@ def is_unused(connection: Connection) -> bool:
     return not fetch(connection, "SELECT id FROM django_pgqueue_job ORDER BY id DESC LIMIT 1", {})
 
 
-class Schedule(NamedTuple):
+class FailingSchedule(NamedTuple):
     """An enabled schedule that has a *problem* or, if that is empty, is *late* by that many seconds."""
 
     id: int
@@ -395,10 +395,10 @@ class Schedule(NamedTuple):
     backend: str
 
 
-def failing_schedules(connection: Connection, later_than: float, ignored: Sequence[str] = ()) -> list[Schedule]:
+def failing_schedules(connection: Connection, later_than: float, ignored: Sequence[str] = ()) -> list[FailingSchedule]:
     """Return the schedules that have a problem or are *later_than* seconds overdue, except in *ignored* backends."""
     parameters = {"later_than": later_than, "ignored": list(ignored)}
-    return [Schedule(*row) for row in fetch(connection, FAILING_SCHEDULES_SQL, parameters)]
+    return [FailingSchedule(*row) for row in fetch(connection, FAILING_SCHEDULES_SQL, parameters)]
 
 
 class JobOfUnknownTask(NamedTuple):

@@ -3,8 +3,9 @@
 import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
+from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.models import Model, UniqueConstraint
 
 from .base import execute, fetch
@@ -35,7 +36,7 @@ class Damaged:
     is_attached: bool = False
 
 
-def expected(connection: Any, models: Sequence[type[Model]]) -> list[Index]:
+def expected(connection: BaseDatabaseWrapper, models: Sequence[type[Model]]) -> list[Index]:
     """Return every index of *models*, including those of keys and constraints."""
     return [index for model in models for index in (*_of_constraints(model), *_standalone(connection, model))]
 
@@ -57,7 +58,7 @@ def _of_constraints(model: type[Model]) -> Iterator[Index]:
             yield index(rule.name, "UNIQUE", *rule.fields)
 
 
-def _standalone(connection: Any, model: type[Model]) -> Iterator[Index]:
+def _standalone(connection: BaseDatabaseWrapper, model: type[Model]) -> Iterator[Index]:
     with connection.schema_editor(collect_sql=True, atomic=False) as editor:
         editor.create_model(model)
     for statement in editor.collected_sql:
@@ -76,7 +77,7 @@ SELECT CASE WHEN indisprimary THEN owner.relname || '_pkey' ELSE class.relname::
 """
 
 
-def damaged(connection: Any, models: Sequence[type[Model]]) -> list[Damaged]:
+def damaged(connection: BaseDatabaseWrapper, models: Sequence[type[Model]]) -> list[Damaged]:
     """Return the damaged indexes of those *models* whose tables exist."""
     tables = [table.name for table in relations(connection, [model._meta.db_table for model in models])]
     states = {name: (True, *state) for name, *state in fetch(connection, STATES_SQL, {"tables": tables})}
@@ -85,7 +86,7 @@ def damaged(connection: Any, models: Sequence[type[Model]]) -> list[Damaged]:
     return [each for each in found if not each.is_valid or (each.index.constraint and not each.is_attached)]
 
 
-def rebuild(connection: Any, damage: Damaged) -> None:
+def rebuild(connection: BaseDatabaseWrapper, damage: Damaged) -> None:
     """Build a missing or invalid index concurrently, outside a transaction."""
     index = damage.index
     if damage.is_attached:  # it can't be dropped without its constraint
@@ -97,12 +98,12 @@ def rebuild(connection: Any, damage: Damaged) -> None:
         execute(connection, f"CREATE {kind} CONCURRENTLY {index.name} {index.definition}")
 
 
-def attach(connection: Any, index: Index) -> None:
+def attach(connection: BaseDatabaseWrapper, index: Index) -> None:
     """Restore the constraint of *index*. This needs an exclusive lock on its table."""
     execute(connection, f"ALTER TABLE {index.table} ADD {index.constraint} USING INDEX {index.name}")
 
 
-def drop(connection: Any, name: str) -> None:
+def drop(connection: BaseDatabaseWrapper, name: str) -> None:
     """Drop the index *name* concurrently, if it exists. One of that name in another schema is not ours."""
     for index in relations(connection, [name]):
         execute(connection, f"DROP INDEX CONCURRENTLY {index.qualified_name}")

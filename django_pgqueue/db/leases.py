@@ -12,7 +12,8 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from django_pgqueue.core import backoff
-from django_pgqueue.core.outcomes import Claim, get_class_path
+from django_pgqueue.core.errors import get_class_path
+from django_pgqueue.core.outcomes import Claim
 from django_pgqueue.core.states import AttemptOutcome
 from django_pgqueue.exceptions import ClaimExpired
 

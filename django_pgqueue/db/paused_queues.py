@@ -56,7 +56,7 @@ UPDATE django_pgqueue_pause
 """
 
 
-class Pause(NamedTuple):
+class QueuePause(NamedTuple):
     """The pause of a queue. *until* is ``None`` if it lasts until the queue is resumed."""
 
     queue_name: str
@@ -100,9 +100,9 @@ def resume(connection: Connection, backend: str, queue_name: str, paused_by: str
     return change(connection, RESUME_SQL, {"backend": backend, "queue_name": queue_name, "paused_by": paused_by})
 
 
-def pauses(connection: Connection, backend: str) -> list[Pause]:
+def pauses(connection: Connection, backend: str) -> list[QueuePause]:
     """Return the pauses that are currently in effect."""
-    return [Pause(*row) for row in fetch(connection, PAUSES_SQL, {"backend": backend})]
+    return [QueuePause(*row) for row in fetch(connection, PAUSES_SQL, {"backend": backend})]
 
 
 def acknowledge(connection: Connection, backend: str, worker: str) -> None:

@@ -150,7 +150,7 @@ DELETE FROM django_pgqueue_job WHERE id = ANY(ARRAY(SELECT id FROM old)) RETURNI
 class Pruned(NamedTuple):
     deleted: int
     last_id: int | None  # the next batch starts after this id
-    finished: bool  # whether no later job can be old enough
+    finished: bool  # whether no later row can be old enough
 
 
 def prune(

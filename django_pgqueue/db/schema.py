@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from functools import cache
 from typing import Any, NamedTuple
 
+from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations.executor import MigrationExecutor
 from psycopg.pq import TransactionStatus
 
@@ -34,7 +35,7 @@ SET_PATH_SQL = "SELECT set_config('search_path', %(path)s, true)"
 
 
 @contextmanager
-def in_job_schema(connection: Any) -> Iterator[None]:
+def in_job_schema(connection: BaseDatabaseWrapper) -> Iterator[None]:
     """Create the block's objects in the job table's schema. Django's *connection* must be in a transaction."""
     paths = fetch(connection, PATHS_SQL, {})
     if not paths:
@@ -125,7 +126,7 @@ def locked_by_install() -> list[str]:
     return re.findall(r"^CREATE OR REPLACE (?:VIEW|TRIGGER [^;]*? ON) (\w+)", _current_sql(), re.MULTILINE)
 
 
-def install(connection: Any) -> None:
+def install(connection: BaseDatabaseWrapper) -> None:
     """Create or replace all functions, triggers and views, in the open transaction of Django's *connection*."""
     with in_job_schema(connection):
         execute(connection, _current_sql())
@@ -137,7 +138,7 @@ def may_read_migrations(connection: Connection) -> bool:
     return fetch(connection, query, {})[0][0]
 
 
-def unapplied_migrations(connection: Any) -> list[str]:
+def unapplied_migrations(connection: BaseDatabaseWrapper) -> list[str]:
     """Return the names of this app's unapplied migrations."""
     executor = MigrationExecutor(connection)
     targets = executor.loader.graph.leaf_nodes("django_pgqueue")

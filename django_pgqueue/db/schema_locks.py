@@ -3,9 +3,10 @@
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from django.db import transaction
+from django.db.backends.base.base import BaseDatabaseWrapper
 
 from django_pgqueue.core import clock
 
@@ -26,7 +27,7 @@ SELECT EXTRACT(EPOCH FROM min(lease_until) - statement_timestamp())::float8
 """
 
 
-def shortest_lease_seconds(connection: Any, wait_seconds: float) -> float | None:
+def shortest_lease_seconds(connection: BaseDatabaseWrapper, wait_seconds: float) -> float | None:
     """Return the time until the next lease expires, if any. Raise if the table stays locked for *wait_seconds*."""
     with transaction.atomic(using=connection.alias):
         _limit_waits(connection, wait_seconds, is_local=True)
@@ -35,7 +36,7 @@ def shortest_lease_seconds(connection: Any, wait_seconds: float) -> float | None
     return seconds
 
 
-def lock(connection: Any, relations: Sequence[Relation], wait_seconds: float) -> None:
+def lock(connection: BaseDatabaseWrapper, relations: Sequence[Relation], wait_seconds: float) -> None:
     """
     Lock *relations* exclusively in the open transaction, waiting *wait_seconds* for all of them together.
 
@@ -59,7 +60,7 @@ SELECT pg_try_advisory_xact_lock(hashtextextended('django_pgqueue repair', 0)),
 
 
 @contextmanager
-def repairing_alone(connection: Any) -> Iterator[None]:
+def repairing_alone(connection: BaseDatabaseWrapper) -> Iterator[None]:
     """
     Wait until no other process repairs indexes, and keep the others waiting during the block.
 
@@ -75,7 +76,7 @@ def repairing_alone(connection: Any) -> Iterator[None]:
 
 
 @contextmanager
-def waiting_up_to(connection: Any, seconds: float) -> Iterator[None]:
+def waiting_up_to(connection: BaseDatabaseWrapper, seconds: float) -> Iterator[None]:
     """
     Replace the role's timeouts for statements that can't run in a transaction, such as concurrent index builds.
 

@@ -16,7 +16,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from django_pgqueue.core.counters import TaskCounters, Totals
+from django_pgqueue.core.counters import RunningTotals, TaskCounters
 
 from .base import Connection, change, fetch
 from .paused_queues import BY_OUTAGE
@@ -124,12 +124,12 @@ SELECT date_part('epoch', at), id, tasks::text
 """
 
 
-def read(connection: Connection, until: float = float("inf")) -> Totals:
+def read(connection: Connection, until: float = float("inf")) -> RunningTotals:
     """Return the stored totals plus the later counters before the Unix timestamp *until*."""
-    totals = Totals()
+    totals = RunningTotals()
     for at, _, tasks in fetch(connection, READ_SQL, {"until": until}):
         if at is None:
-            totals = Totals(tasks)
+            totals = RunningTotals(tasks)
         else:
             totals.add_json(tasks, at)
     return totals

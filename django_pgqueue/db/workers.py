@@ -9,7 +9,7 @@ from django_pgqueue.core.errors import storable_text
 
 from .base import Connection, change, fetch, text_for
 from .expiry import ANY_EXPIRING
-from .paused_queues import PAUSES_SQL, Pause
+from .paused_queues import PAUSES_SQL, QueuePause
 
 REPORT_SECONDS = 10.0  # the longest time between a worker's reports
 SILENT_AFTER_SECONDS = 30.0  # a worker that hasn't reported for this long counts as dead
@@ -158,11 +158,11 @@ class Polled(NamedTuple):
     has_expiring_jobs: bool
     has_row: bool
     drained_at: datetime | None
-    pauses: list[Pause]
+    pauses: list[QueuePause]
 
 
 def poll(connection: Connection, backend: str, worker: str) -> Polled:
     """Return whether any job can expire, whether *worker* is drained, and the pauses of *backend* in effect."""
     rows = fetch(connection, POLL_SQL, {"backend": backend, "worker": worker})
     has_expiring_jobs, has_row, drained_at = rows[0][:3]
-    return Polled(has_expiring_jobs, has_row, drained_at, [Pause(*row[3:]) for row in rows if row[3] is not None])
+    return Polled(has_expiring_jobs, has_row, drained_at, [QueuePause(*row[3:]) for row in rows if row[3] is not None])

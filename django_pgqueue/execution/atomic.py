@@ -15,9 +15,10 @@ Like the worker's statements for any other job, they bypass the project's execut
 import logging
 from collections.abc import Callable
 from datetime import datetime
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from django.db import connections, transaction
+from django.db.backends.base.base import BaseDatabaseWrapper
 
 from django_pgqueue.core.outcomes import Claim, Succeeded
 from django_pgqueue.db.base import is_in_transaction, require_postgresql, run_unwrapped
@@ -99,7 +100,7 @@ def atomically(
     return outcome
 
 
-def _start(connection: Any, claim: Claim) -> _Start:
+def _start(connection: BaseDatabaseWrapper, claim: Claim) -> _Start:
     """Check *claim*, and describe the transaction."""
     require_postgresql(connection)
     [fence] = fences([claim])
@@ -111,7 +112,7 @@ def _start(connection: Any, claim: Claim) -> _Start:
     return _Start(*held[0])
 
 
-def _finalize(connection: Any, outcome: Succeeded, start: _Start) -> None:
+def _finalize(connection: BaseDatabaseWrapper, outcome: Succeeded, start: _Start) -> None:
     if not is_in_transaction(connection):  # the update might commit by itself
         raise TransactionEnded(ENDED_TEXT)
     connection.validate_no_broken_transaction()

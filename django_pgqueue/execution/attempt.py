@@ -34,13 +34,13 @@ from django_pgqueue.compat import (
     TaskResultStatus,
     call_in_handler,
     has_sync_receivers,
-    loadable_backends,
     should_send,
     task_backends,
     task_finished,
     task_started,
 )
 from django_pgqueue.core import outcomes, serialization
+from django_pgqueue.core.backends import ConfiguredBackend, our_backends
 from django_pgqueue.core.backoff import Backoff, unknown_task_delay
 from django_pgqueue.core.context import Context, JobChanges
 from django_pgqueue.core.errors import exception_chain, group_members, is_keyboard_interrupt, sanitize_exception
@@ -237,9 +237,9 @@ def is_awaitable(task: Task, backend: str) -> bool:
 
 
 @cache
-def _backend(alias: str) -> Any:
+def _backend(alias: str) -> ConfiguredBackend:
     """Return the backend that enqueued a job or, if its alias has been removed, the first PgQueueBackend."""
-    ours = {backend.alias: backend for backend in loadable_backends() if hasattr(type(backend), "jobs")}
+    ours = {backend.alias: backend for backend in our_backends()}
     return ours.get(alias) or next(iter(ours.values()))
 
 

@@ -5,7 +5,8 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from typing import Any
 
-from django.db import connections
+from django.db import connections, transaction
+from django.db.backends.base.base import BaseDatabaseWrapper
 
 from django_pgqueue.db.base import (
     BEGIN_WITH_SETTINGS_SQL,
@@ -21,11 +22,11 @@ from django_pgqueue.db.base import (
 ALONE_SQL = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; SET LOCAL lock_timeout = '10s';"
 
 # True while a second connection is opened for one short transaction, which may use the connection limit's reserve.
-is_recording_effect: ContextVar[bool] = ContextVar("django_pgqueue_is_recording", default=False)
+is_brief_connection: ContextVar[bool] = ContextVar("django_pgqueue_is_brief", default=False)
 
 
 @contextmanager
-def committing(alias: str, *, reconnect: bool = False) -> Iterator[Any]:
+def committing(alias: str, *, reconnect: bool = False) -> Iterator[BaseDatabaseWrapper]:
     """
     Yield a connection to the database *alias*, and commit when the block ends.
 
@@ -70,28 +71,32 @@ def commit_alone(alias: str, sql: str, parameters: dict[str, Any]) -> list[tuple
             session.close()
 
 
-def _is_free(connection: Any) -> bool:
+def _is_free(connection: BaseDatabaseWrapper) -> bool:
     return not connection.in_atomic_block and connection.get_autocommit() and not is_in_transaction(connection)
 
 
-def _second_connection(connection: Any) -> Any:
+def _second_connection(connection: BaseDatabaseWrapper) -> BaseDatabaseWrapper:
     """
     Open another connection to the same database, bypassing Django's pool: the caller may hold its last connection.
     """
     copy = connection.copy()
     copy.settings_dict["OPTIONS"].pop("pool", None)
     copy.settings_dict["AUTOCOMMIT"] = True  # or a receiver of connection_created could begin the transaction
-    before = is_recording_effect.set(True)
+    before = is_brief_connection.set(True)
     try:
         copy.ensure_connection()
     except BaseException:
         copy.close()
         raise
     finally:
-        is_recording_effect.reset(before)
+        is_brief_connection.reset(before)
     return copy
 
 
-def is_in_test(connection: Any) -> bool:
+def is_in_test(connection: BaseDatabaseWrapper) -> bool:
     """Whether *connection* is in the transaction of a ``TestCase``."""
-    return hasattr(connection, IN_TEST) or any(block._from_testcase for block in connection.atomic_blocks)
+    return hasattr(connection, IN_TEST) or any(map(is_from_test_case, connection.atomic_blocks))
+
+
+def is_from_test_case(block: transaction.Atomic) -> bool:
+    return block._from_testcase  # type: ignore[attr-defined]

@@ -14,7 +14,9 @@ from collections.abc import Collection
 from contextlib import suppress
 from typing import Any
 
+import psycopg
 from django.db import connections
+from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.signals import connection_created
 from django.dispatch import receiver
 from psycopg.pq import TransactionStatus
@@ -37,7 +39,7 @@ SELECT pg_is_in_recovery() OR reset_val::bool FROM pg_settings WHERE name = 'def
 _thread = threading.local()  # Its `wrappers` attribute is the cache.
 
 
-def thread_wrappers() -> list[Any]:
+def thread_wrappers() -> list[BaseDatabaseWrapper]:
     """Return the calling thread's wrappers. A wrapper that a task adds joins the same list when it connects."""
     try:
         return _thread.wrappers
@@ -46,13 +48,13 @@ def thread_wrappers() -> list[Any]:
         return _thread.wrappers
 
 
-def existing_wrappers() -> list[Any]:
+def existing_wrappers() -> list[BaseDatabaseWrapper]:
     """Like `thread_wrappers`, but create none."""
     return getattr(_thread, "wrappers", None) or list(connections.all(initialized_only=True))
 
 
 @receiver(connection_created)
-def _add_wrapper(connection: Any, **kwargs: Any) -> None:
+def _add_wrapper(connection: BaseDatabaseWrapper, **kwargs: Any) -> None:
     wrappers = getattr(_thread, "wrappers", None)
     if wrappers is not None and connection not in wrappers:
         wrappers.append(connection)
@@ -152,7 +154,7 @@ def check_no_open_transactions(atomic_database: str | None = None) -> None:
             )
 
 
-def _has_written(connection: Any) -> bool:
+def _has_written(connection: psycopg.Connection) -> bool:
     """Return whether *connection* is in a transaction that has written something or has failed."""
     if (status := connection.pgconn.transaction_status) == TransactionStatus.ACTIVE:
         with finalizers.exclusively(connection):  # Another thread may be closing a cursor.
@@ -166,7 +168,7 @@ def _has_written(connection: Any) -> bool:
     return False
 
 
-def _describe_open_transaction(wrapper: Any) -> str:
+def _describe_open_transaction(wrapper: BaseDatabaseWrapper) -> str:
     if wrapper.in_atomic_block:
         return f"a block of transaction.atomic() on the database {wrapper.alias!r} was entered and not left"
     if not wrapper.get_autocommit():
@@ -174,7 +176,7 @@ def _describe_open_transaction(wrapper: Any) -> str:
     return f"a transaction on the database {wrapper.alias!r} was begun by SQL and not committed"
 
 
-def _reset(wrapper: Any) -> None:
+def _reset(wrapper: BaseDatabaseWrapper) -> None:
     is_in_block = wrapper.in_atomic_block or wrapper.closed_in_transaction
     if wrapper.vendor == "postgresql":
         session_pool.release(wrapper)
@@ -188,7 +190,7 @@ def _reset(wrapper: Any) -> None:
         wrapper.close()
 
 
-def _drop(wrapper: Any) -> None:
+def _drop(wrapper: BaseDatabaseWrapper) -> None:
     """Close the connection and replace *wrapper*, whose transaction state may be stale."""
     raw = wrapper.connection
     with suppress(Exception):
@@ -199,7 +201,7 @@ def _drop(wrapper: Any) -> None:
     _replace(wrapper)
 
 
-def _replace(wrapper: Any) -> None:
+def _replace(wrapper: BaseDatabaseWrapper) -> None:
     """Make Django create a new wrapper the next time the alias is used."""
     with suppress(AttributeError):  # a copy of the wrapper has the same alias, and may have been replaced first
         del connections[wrapper.alias]

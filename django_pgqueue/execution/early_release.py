@@ -11,6 +11,7 @@ from contextlib import ExitStack, contextmanager
 from typing import Any
 from weakref import WeakSet
 
+from django.db.backends.base.base import BaseDatabaseWrapper
 from psycopg.pq import TransactionStatus
 
 from django_pgqueue.db.base import outermost_execute_wrapper
@@ -54,7 +55,7 @@ def count_execute_wrappers(wrappers: list[Any]) -> int:
     return sum(type(each) is not _CursorWatcher for wrapper in wrappers for each in wrapper.execute_wrappers)
 
 
-def _is_between_transactions(wrapper: Any) -> bool:
+def _is_between_transactions(wrapper: BaseDatabaseWrapper) -> bool:
     return (
         wrapper.connection is not None
         and wrapper.autocommit
@@ -66,7 +67,7 @@ def _is_between_transactions(wrapper: Any) -> bool:
 class _CursorWatcher:
     """An execute wrapper that tracks the cursors of *wrapper*. ``aiterator()`` keeps one open between sync calls."""
 
-    def __init__(self, wrapper: Any) -> None:
+    def __init__(self, wrapper: BaseDatabaseWrapper) -> None:
         self.wrapper = wrapper
         self._cursors: WeakSet[Any] = WeakSet()
 

@@ -14,6 +14,7 @@ from typing import Any
 
 import psycopg
 from django.db import transaction
+from django.db.backends.base.base import BaseDatabaseWrapper
 from psycopg.pq import PGconn
 
 from .query_cancel import cancel_statement
@@ -35,7 +36,7 @@ def exclusively(connection: psycopg.Connection[Any]) -> Iterator[bool]:
             connection.lock.release()
 
 
-def detach(wrapper: Any) -> bool:
+def detach(wrapper: BaseDatabaseWrapper) -> bool:
     """
     Cut the connection of *wrapper*, and every cursor of it, off from the session. Return whether the session is usable.
 
@@ -56,7 +57,7 @@ def detach(wrapper: Any) -> bool:
     return False
 
 
-def close(wrapper: Any) -> None:
+def close(wrapper: BaseDatabaseWrapper) -> None:
     """End the session of *wrapper* without pulling it from under another thread. A proxy is left to its backend."""
     connection = wrapper.connection
     if isinstance(connection, psycopg.Connection) and not connection.closed:

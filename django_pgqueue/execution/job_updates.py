@@ -5,6 +5,7 @@ from typing import Any
 
 from django.db import connections
 
+from django_pgqueue.compat import Task as DjangoTask
 from django_pgqueue.core import serialization
 from django_pgqueue.core.context import JobChanges
 from django_pgqueue.core.outcomes import Claim
@@ -18,7 +19,7 @@ from django_pgqueue.tasks import Task
 from .committing import committing, is_in_test
 
 
-def to_columns(task: Any, changes: JobChanges, max_bytes: int) -> dict[str, Any]:
+def to_columns(task: DjangoTask, changes: JobChanges, max_bytes: int) -> dict[str, Any]:
     """Return the column values for *changes* to a job of *task*. Raise ``TypeError`` or ``ValueError`` if invalid."""
     columns: dict[str, Any] = {}
     if "args" in changes or "kwargs" in changes:
@@ -36,7 +37,7 @@ def to_columns(task: Any, changes: JobChanges, max_bytes: int) -> dict[str, Any]
     return columns
 
 
-def _validated_options(task: Any, options: dict[str, Any]) -> dict[str, Any]:
+def _validated_options(task: DjangoTask, options: dict[str, Any]) -> dict[str, Any]:
     """Validate *options* as ``using()`` does."""
     if not isinstance(task, Task):  # Django 6.0 builds its own class
         task = Task(**{field.name: getattr(task, field.name) for field in fields(task)})

@@ -9,9 +9,10 @@ from typing import Any
 
 from django.core import checks
 from django.db import connections
+from django.db.backends.base.base import BaseDatabaseWrapper
 
 
-def has_own_pool(wrapper: Any) -> bool:
+def has_own_pool(wrapper: BaseDatabaseWrapper) -> bool:
     """
     Return whether the backend of a database *wrapper* keeps sessions after ``close()``.
 
@@ -43,6 +44,6 @@ def warnings_without_reuse() -> list[checks.Warning]:
     ]
 
 
-def is_third_party(wrapper: Any) -> bool:
+def is_third_party(wrapper: BaseDatabaseWrapper) -> bool:
     """Return whether *wrapper* is not Django's own. It may then hold more state, such as the tenant."""
     return not type(wrapper).__module__.startswith("django.")

@@ -12,6 +12,7 @@ from importlib import import_module
 from typing import Any
 
 import psycopg
+from django.db.backends.base.base import BaseDatabaseWrapper
 from psycopg import sql
 
 logger = logging.getLogger("django_pgqueue")
@@ -28,7 +29,7 @@ SELECT pg_terminate_backend(pid)
 """
 
 
-def cancel_statement(wrapper: Any, raw: Any) -> bool:
+def cancel_statement(wrapper: BaseDatabaseWrapper, raw: psycopg.Connection) -> bool:
     """
     Cancel the statement that is running on *raw*, and return whether there was one. Safe to call from any thread.
 
@@ -41,7 +42,7 @@ def cancel_statement(wrapper: Any, raw: Any) -> bool:
     return False
 
 
-def _cancel(wrapper: Any, raw: Any) -> None:
+def _cancel(wrapper: BaseDatabaseWrapper, raw: psycopg.Connection) -> None:
     try:
         if psycopg.capabilities.has_cancel_safe():
             raw.cancel_safe(timeout=CANCEL_SECONDS)
@@ -52,7 +53,7 @@ def _cancel(wrapper: Any, raw: Any) -> None:
         _terminate_session(wrapper, raw)
 
 
-def _cancel_in_thread(raw: Any) -> None:
+def _cancel_in_thread(raw: psycopg.Connection) -> None:
     """Before libpq 17, a cancel request has no timeout, so a thread sends it and is abandoned if it takes too long."""
     send = _cancel_request(raw.pgconn)
     was_sent = threading.Event()
@@ -99,7 +100,7 @@ def _libpq_functions() -> tuple[Any, Any, Any]:
     )
 
 
-def _terminate_session(wrapper: Any, raw: Any) -> None:
+def _terminate_session(wrapper: BaseDatabaseWrapper, raw: psycopg.Connection) -> None:
     """Shut down the socket to unblock the waiting thread, then ask the server to terminate the session."""
     descriptor, process_id = raw.fileno(), raw.info.backend_pid
     application_name = raw.info.parameter_status("application_name")

@@ -28,6 +28,7 @@ from typing import Any
 
 import psycopg
 from django.db import connections
+from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.postgresql.base import DatabaseWrapper
 from psycopg import sql
 from psycopg.adapt import AdaptersMap
@@ -39,7 +40,7 @@ from django_pgqueue.db.connection import is_pooled
 from django_pgqueue.db.locks import TASK_SESSION
 
 from . import finalizers
-from .committing import is_recording_effect
+from .committing import is_brief_connection
 from .connection_limit import Address, ConnectionLimit, Permit, borrower
 from .pooling_backends import end_session, has_own_pool, warnings_without_reuse
 
@@ -140,7 +141,7 @@ def close_unused(seconds: float = MAX_IDLE_SECONDS) -> None:
             session.pgconn.finish()
 
 
-def release(wrapper: Any) -> None:
+def release(wrapper: BaseDatabaseWrapper) -> None:
     """Close the connected *wrapper*, and return its session to the pool if it can be reused."""
     connection = wrapper.connection
     session: _Session | None = getattr(connection, _SESSION, None)
@@ -163,7 +164,7 @@ def release(wrapper: Any) -> None:
         _limit.release(permit)
 
 
-def never_reuse(connection: Any) -> None:
+def never_reuse(connection: BaseDatabaseWrapper) -> None:
     """
     Prevent the session of *connection* from returning to the pool. Safe to call from any thread.
 
@@ -203,7 +204,7 @@ class _Driver:
         attempt = borrower.get()
         if attempt is None or attempt.has_ended:
             return _reuse_session(_reusable_sessions(parameters)) or self._open(parameters)
-        permit = _limit.new_permit(Address.of(parameters), attempt, is_brief=is_recording_effect.get())
+        permit = _limit.new_permit(Address.of(parameters), attempt, is_brief=is_brief_connection.get())
         connection = None
         try:
             _limit.acquire(permit)
@@ -335,7 +336,7 @@ def _close_surplus(permit: Permit) -> None:
                 session.pgconn.finish()
 
 
-def _close_and_release(wrapper: Any) -> None:
+def _close_and_release(wrapper: DatabaseWrapper) -> None:
     permit = getattr(wrapper.connection, _PERMIT, None)
     try:
         _end_session_of_pooling_backend(wrapper)  # A task may close its connection itself.
@@ -347,7 +348,7 @@ def _close_and_release(wrapper: Any) -> None:
             _limit.release(permit)
 
 
-def _end_session_of_pooling_backend(wrapper: Any) -> bool:
+def _end_session_of_pooling_backend(wrapper: BaseDatabaseWrapper) -> bool:
     """End the session of *wrapper* if its backend would keep it, unless reuse is off. Return whether it was ended."""
     driver: Any = DatabaseWrapper.Database
     if not (has_own_pool(wrapper) and isinstance(driver, _Driver) and driver.reuse):

@@ -8,8 +8,9 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import CommandError, CommandParser
 from django.db import connections
 
-from django_pgqueue.backend import PgQueueBackend, our_backends
+from django_pgqueue.backend import PgQueueBackend
 from django_pgqueue.compat import task_backends
+from django_pgqueue.core.backends import our_backends
 from django_pgqueue.core.parsing import did_you_mean, parse_queue_names
 
 T = TypeVar("T")

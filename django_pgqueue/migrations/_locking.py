@@ -14,6 +14,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from django.db import DatabaseError, OperationalError
+from django.db.backends.base.base import BaseDatabaseWrapper
 
 from django_pgqueue.core import clock
 from django_pgqueue.core.backoff import DoublingDelay
@@ -39,7 +40,7 @@ LEASE_SHARE = 1 / 3
 LOCK_NOT_GRANTED = ("55P03", "40P01")  # a timeout or a deadlock. Cancelling the statement ends the migration.
 
 
-def lock_tables(connection: Any, names: Sequence[str]) -> None:
+def lock_tables(connection: BaseDatabaseWrapper, names: Sequence[str]) -> None:
     """
     Lock those of the tables and views *names* that exist, exclusively, in the open transaction of *connection*.
 
@@ -64,7 +65,7 @@ def lock_tables(connection: Any, names: Sequence[str]) -> None:
         time.sleep(RETRY_DELAY_SECONDS)
 
 
-def _tries(connection: Any, relations: Sequence[Relation]) -> Iterator[bool]:
+def _tries(connection: BaseDatabaseWrapper, relations: Sequence[Relation]) -> Iterator[bool]:
     """
     Yield whether each try is to be long.
 
@@ -90,13 +91,13 @@ def _tries(connection: Any, relations: Sequence[Relation]) -> Iterator[bool]:
         blocked_long_try = holding()
 
 
-def _long_try_seconds(connection: Any) -> float:
+def _long_try_seconds(connection: BaseDatabaseWrapper) -> float:
     lease_seconds = schema_locks.shortest_lease_seconds(connection, SHORT_TRY_SECONDS)
     return LONG_TRY_SECONDS if lease_seconds is None else min(LONG_TRY_SECONDS, lease_seconds * LEASE_SHARE)
 
 
 @contextmanager
-def changing_indexes(connection: Any, table: str) -> Iterator[None]:
+def changing_indexes(connection: BaseDatabaseWrapper, table: str) -> Iterator[None]:
     """Let the block build or drop indexes of *table* concurrently. That blocks nobody, but waits for transactions."""
     is_done = threading.Event()
     arguments = (connection, schema.relations(connection, [table]), is_done)
@@ -125,7 +126,7 @@ def _report_build_blockers(building: Any, tables: Sequence[Relation], is_done: t
             connection.close()
 
 
-def _report(connection: Any, action: str, relations: Sequence[Relation], pids: Sequence[int]) -> bool:
+def _report(connection: BaseDatabaseWrapper, action: str, relations: Sequence[Relation], pids: Sequence[int]) -> bool:
     """Name the sessions *pids*, oldest transaction first. Return whether any of them is still there."""
     if sessions := sorted(locks.sessions(connection, pids), key=lambda session: -(session.seconds or 0)):
         names = ", ".join(relation.name for relation in relations)

@@ -4,6 +4,7 @@ import sys
 from typing import Any, TextIO
 
 from django.db import connections, router, transaction
+from django.db.backends.base.base import BaseDatabaseWrapper
 
 from django_pgqueue.db import indexes, schema, schema_locks
 from django_pgqueue.models.tables import queue_models, stores_jobs
@@ -38,7 +39,7 @@ def repair(using: str, verbosity: int = 1, stdout: TextIO | None = None, **signa
                 _rebuild(connection, damage)
 
 
-def _rebuild(connection: Any, damage: indexes.Damaged) -> None:
+def _rebuild(connection: BaseDatabaseWrapper, damage: indexes.Damaged) -> None:
     index = damage.index
     if not damage.is_valid:
         with changing_indexes(connection, index.table):

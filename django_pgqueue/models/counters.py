@@ -5,7 +5,7 @@ from django.utils.translation import gettext_lazy as _
 
 from django_pgqueue.functions import ClockTimestamp
 
-from .managers import QueueQuerySet
+from .databases import QueueQuerySet
 
 
 class Figures(models.Model):

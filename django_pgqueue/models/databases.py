@@ -1,11 +1,10 @@
 """Select the database that holds the jobs."""
 
-from collections.abc import Iterator
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from django.db import models, router
 
-from django_pgqueue.compat import loadable_backends
+from django_pgqueue.core.backends import our_backends
 from django_pgqueue.core.conf import option_values
 
 M = TypeVar("M", bound=models.Model)
@@ -23,10 +22,6 @@ class QueueQuerySet(models.QuerySet[M]):
 def database_option() -> str | None:
     """Return the option DATABASE of the first PgQueueBackend in TASKS, ``None`` if the router decides."""
     return next((backend.settings.database for backend in our_backends()), None)
-
-
-def our_backends() -> Iterator[Any]:
-    return (backend for backend in loadable_backends() if hasattr(type(backend), "jobs"))
 
 
 def jobs_database(job_class: type[models.Model]) -> str:

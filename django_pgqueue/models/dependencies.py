@@ -8,8 +8,9 @@ from django_pgqueue.core.states import Status
 from django_pgqueue.db.dependencies import reports
 from django_pgqueue.functions import ClockTimestamp, RandomUUID
 
+from .databases import QueueQuerySet, database_of
 from .jobs import Job
-from .managers import JobQuerySet, QueueQuerySet, database_of
+from .querysets import JobQuerySet
 
 
 class JobDependency(models.Model):

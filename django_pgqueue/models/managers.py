@@ -15,6 +15,7 @@ from django.db import connections, models, transaction
 from django.db.utils import IntegrityError, OperationalError
 
 from django_pgqueue.compat import alters_data
+from django_pgqueue.core.backends import our_backends
 from django_pgqueue.core.conf import Notify
 from django_pgqueue.core.keys import Keys
 from django_pgqueue.core.outcomes import Claim, ClaimedJob, FinalizeResult, Outcome, Released
@@ -25,14 +26,13 @@ from django_pgqueue.db import enqueue as enqueueing
 from django_pgqueue.db.base import ERRORS, PLANNER_SETTINGS_SQL, execute, is_lock_conflict, is_refusal
 from django_pgqueue.db.batches import bounded_waits
 from django_pgqueue.db.claim import scan_and_claim
+from django_pgqueue.db.job_columns import NewJob
 from django_pgqueue.db.limits import admission, offers
 from django_pgqueue.exceptions import JobBusy, JobKeyHeld
 
 from . import stats
-from .databases import M, QueueQuerySet, database_of, jobs_database, our_backends
+from .databases import M, jobs_database
 from .querysets import Changed, JobQuerySet, is_conflict
-
-__all__ = ["Changed", "JobManager", "JobQuerySet", "QueueQuerySet", "database_of", "jobs_database"]
 
 if TYPE_CHECKING:
     # Type checkers can't follow from_queryset(). This describes the class that it creates.
@@ -136,7 +136,7 @@ class JobManager(_JobManagerBase[M]):
             return leases.recover_lost(self._connection, jobs)
 
     @alters_data
-    def enqueue(self, job: enqueueing.NewJob, notify: Notify = "asleep") -> enqueueing.Inserted:
+    def enqueue(self, job: NewJob, notify: Notify = "asleep") -> enqueueing.Inserted:
         """
         Insert *job* in the caller's transaction. `Task.enqueue` does this after validating the call.
 
@@ -148,7 +148,7 @@ class JobManager(_JobManagerBase[M]):
     @alters_data
     def enqueue_many(
         self,
-        template: enqueueing.NewJob,
+        template: NewJob,
         calls: Sequence[EncodedCall | tuple[str, str]],
         keys: Sequence[Keys] = (),
         notify: Notify = "asleep",
@@ -169,7 +169,7 @@ class JobManager(_JobManagerBase[M]):
             return [call.id if call.keys.job_key is None else held[call.keys.job_key] for call in keyed]
 
     def _enqueue_with_keys(
-        self, template: enqueueing.NewJob, calls: Sequence[enqueueing.KeyedCall], notify: Notify
+        self, template: NewJob, calls: Sequence[enqueueing.KeyedCall], notify: Notify
     ) -> dict[str, int]:
         while True:
             with self._atomic():

@@ -11,6 +11,7 @@ from django.db.utils import IntegrityError, OperationalError
 
 from django_pgqueue import registry
 from django_pgqueue.compat import Task, alters_data
+from django_pgqueue.core.backends import our_backends
 from django_pgqueue.core.conf import MAX_QUEUE_NAME_LENGTH, is_queue_name
 from django_pgqueue.core.edits import Edit
 from django_pgqueue.core.parsing import MAX_SECONDS, Duration, parse_duration, parse_integer, parse_status
@@ -19,7 +20,7 @@ from django_pgqueue.db import actions, edits, pruning
 from django_pgqueue.db.base import execute, fetch, is_lock_conflict, sqlstate_of
 from django_pgqueue.db.batches import bounded_waits
 
-from .databases import M, QueueQuerySet, jobs_database, our_backends
+from .databases import M, QueueQuerySet, jobs_database
 from .task_paths import task_paths
 
 BATCH_ROWS = 1_000  # how many jobs an action changes in one transaction

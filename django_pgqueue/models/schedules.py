@@ -23,12 +23,13 @@ from django_pgqueue.core.keys import Keys
 from django_pgqueue.core.parsing import Duration, parse_boolean, parse_choice
 from django_pgqueue.core.scheduled_calls import MAX_ARGUMENT_LENGTH
 from django_pgqueue.db.base import fetch
-from django_pgqueue.db.enqueue import Inserted, NewJob, insert_job
+from django_pgqueue.db.enqueue import Inserted, insert_job
+from django_pgqueue.db.job_columns import NewJob
 from django_pgqueue.functions import ClockTimestamp
 from django_pgqueue.schedules import MAX_EXPRESSION_LENGTH, Missed, Skipped, Timing, check_name, job_columns
 
 from . import calls
-from .managers import QueueQuerySet, database_of
+from .databases import QueueQuerySet, database_of
 
 
 class Schedule(models.Model):

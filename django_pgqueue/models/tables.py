@@ -1,9 +1,8 @@
 """Which tables the queue has, and where the routers allow them."""
 
-from typing import Any
-
 from django.apps import apps
 from django.db import models, router
+from django.db.backends.base.base import BaseDatabaseWrapper
 
 from .jobs import Job
 
@@ -14,6 +13,6 @@ def queue_models() -> list[type[models.Model]]:
     return [model for app in ours for model in app.get_models()]
 
 
-def stores_jobs(connection: Any) -> bool:
+def stores_jobs(connection: BaseDatabaseWrapper) -> bool:
     """Return whether Django's *connection* is to PostgreSQL, and the routers allow the job table there now."""
     return connection.vendor == "postgresql" and router.allow_migrate_model(connection.alias, Job)

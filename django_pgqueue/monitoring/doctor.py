@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from django.core import checks
 from django.core.checks.registry import registry as check_registry
 from django.db import connections, models
+from django.db.backends.base.base import BaseDatabaseWrapper
 
 from django_pgqueue import registry
 from django_pgqueue.core.formatting import format_duration
@@ -280,7 +281,7 @@ def _invalid_index(name: str, remedy: str) -> Problem:
     return Problem("invalid_index", Severity.ERROR, text, remedy)
 
 
-def _indexes(connection: Connection) -> Iterator[Problem]:
+def _indexes(connection: BaseDatabaseWrapper) -> Iterator[Problem]:
     """Yield a problem for each bloated index, and for the project's own indexes that are invalid or unused."""
     ours = {index.name for index in indexes.expected(connection, queue_models())}
     for index in diagnostics.indexes(connection, _table_names()):

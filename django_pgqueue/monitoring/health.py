@@ -30,7 +30,7 @@ from django_pgqueue.db.base import is_lock_conflict
 from django_pgqueue.db.connection import Session
 from django_pgqueue.db.health import ReportedWorker
 from django_pgqueue.db.locks import table_lockers
-from django_pgqueue.db.paused_queues import Pause, pauses
+from django_pgqueue.db.paused_queues import QueuePause, pauses
 from django_pgqueue.db.reconnect import describe
 from django_pgqueue.problems.detection import queue_problems
 from django_pgqueue.problems.facts import NO_JOBS, JobFacts
@@ -66,7 +66,7 @@ class _Facts(NamedTuple):
 
     error: psycopg.Error | None = None
     workers: list[ReportedWorker] = []
-    pauses: list[Pause] = []
+    pauses: list[QueuePause] = []
     jobs: JobFacts | psycopg.Error = NO_JOBS
     locked_by: str = ""
     dependents: int = 0
@@ -128,7 +128,7 @@ def _locked_by(session: Session, error: psycopg.Error) -> str:
         return ""
 
 
-def _pauses(scope: Scope, session: Session) -> list[Pause]:
+def _pauses(scope: Scope, session: Session) -> list[QueuePause]:
     """Return the pauses in *scope*, or an empty list if they cannot be read, for example before ``migrate``."""
     try:
         with session.transaction(STATEMENT_SECONDS) as connection:

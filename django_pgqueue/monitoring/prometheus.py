@@ -7,16 +7,16 @@ create a queue per customer.
 
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
-from typing import Any
 
+from django.db.backends.base.base import BaseDatabaseWrapper
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 
-from django_pgqueue.backend import our_backends
 from django_pgqueue.core import conf
+from django_pgqueue.core.backends import our_backends
 from django_pgqueue.core.counters import BUCKET_BOUNDS, MAX_TASKS, Counts, Histogram
 from django_pgqueue.db import health, statistics
 from django_pgqueue.models import Job, Schedule
-from django_pgqueue.models.managers import jobs_database
+from django_pgqueue.models.databases import jobs_database
 from django_pgqueue.models.stats import QueueStats, empty_queue
 from django_pgqueue.problems.detection import read_transaction
 from django_pgqueue.problems.maintenance import MaintenanceFacts
@@ -73,7 +73,7 @@ class StatsCollector:
         yield from maintenance
 
 
-def _maintenance(connection: Any) -> Iterator[Metric]:
+def _maintenance(connection: BaseDatabaseWrapper) -> Iterator[Metric]:
     overdue = dict.fromkeys(["recovery", "expiry", "pruning"], 0.0)
     failing = Counter(dict.fromkeys(overdue, 0))
     reported = health.reported_workers(connection)

@@ -5,15 +5,15 @@ Stored counters never change, so each process fetches a row only once. Neither r
 summing the buckets.
 """
 
-from typing import Any
+from django.db.backends.base.base import BaseDatabaseWrapper
 
-from django_pgqueue.backend import our_backends
+from django_pgqueue.core.backends import our_backends
 from django_pgqueue.models import stats
 
 _readers: dict[str, stats.BriefReader] = {}
 
 
-def last_hour(connection: Any) -> stats.Stats:
+def last_hour(connection: BaseDatabaseWrapper) -> stats.Stats:
     """Return ``Job.objects.stats()`` without percentiles. Django's *connection* must be in `read_transaction`."""
     names = {name for backend in our_backends() if backend.uses_database(connection.alias) for name in backend.queues}
     return stats.read(connection, 1, names, _readers.setdefault(connection.alias, stats.BriefReader()))

@@ -4,22 +4,23 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 
 from django.db import OperationalError, connections, transaction
+from django.db.backends.base.base import BaseDatabaseWrapper
 from django.utils.translation import gettext
 
-from django_pgqueue.backend import our_backends
 from django_pgqueue.core import conf
+from django_pgqueue.core.backends import our_backends
 from django_pgqueue.db import effects, health
 from django_pgqueue.db.base import PLANNER_SETTINGS_SQL, Connection, execute, is_lock_conflict
 from django_pgqueue.db.dependencies import reports
 from django_pgqueue.db.locks import table_lockers
 from django_pgqueue.db.paused_queues import pauses
 from django_pgqueue.models import Job
-from django_pgqueue.models.managers import jobs_database
+from django_pgqueue.models.databases import jobs_database
 
 from . import blocked_jobs, jobs, locks, maintenance, releases, tasks, workers
 from .facts import HUNG_AFTER_SECONDS, JobFacts
 from .problem import Problem, Severity, incomplete_check
-from .scope import MAX_WAIT_SECONDS, Scope, interval_of
+from .scope import MAX_WAIT_SECONDS, Scope, interval_of, serves
 
 TIMEOUTS_SQL = "SET LOCAL lock_timeout = '500ms'; SET LOCAL statement_timeout = '3s'"
 RECENT_SECONDS = 3_600.0  # older failures and lost workers are not reported
@@ -128,9 +129,7 @@ def queue_problems(scope: Scope, live: list[health.ReportedWorker], facts: JobFa
     yield from locks.blocked_workers(live, facts.running, facts.waits)
     yield from jobs.busy_workers(scope, live, facts)
     served = [
-        queue_range
-        for queue_range in facts.due
-        if any(workers.serves(worker, queue_range.queue_name) for worker in live)
+        queue_range for queue_range in facts.due if any(serves(worker, queue_range.queue_name) for worker in live)
     ]
     yield from jobs.late_queues(scope, live, served, facts.counts)
     if facts.unknown is not None:
@@ -139,7 +138,7 @@ def queue_problems(scope: Scope, live: list[health.ReportedWorker], facts: JobFa
 
 
 @contextmanager
-def read_transaction(alias: str) -> Iterator[Connection]:
+def read_transaction(alias: str) -> Iterator[BaseDatabaseWrapper]:
     """Open a transaction with short timeouts and planner settings. It rolls back to restore the caller's."""
     with transaction.atomic(using=alias):
         connection = connections[alias]

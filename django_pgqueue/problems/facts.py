@@ -13,7 +13,7 @@ from django_pgqueue.db.claim import due
 from django_pgqueue.db.health import JobOfUnknownTask, LongRunning, RefusedJob
 from django_pgqueue.db.limits.blocked_jobs import Blocked, StalledGroup, blocked, stalled_groups
 from django_pgqueue.db.locks import Wait, waits
-from django_pgqueue.db.paused_queues import Pause
+from django_pgqueue.db.paused_queues import QueuePause
 from django_pgqueue.db.scan import QueueRange, scan_queues
 from django_pgqueue.models.calls import call_of
 
@@ -46,7 +46,7 @@ class JobFacts(NamedTuple):
     running: list[LongRunning]
     waits: list[Wait]
     stalled: list[StalledGroup]
-    outages: list[Pause]
+    outages: list[QueuePause]
     blocked: int = 0
     unchecked: Sequence[object] = ()
 
@@ -56,7 +56,7 @@ class JobFacts(NamedTuple):
         connection: Connection,
         scope: Scope,
         live: Sequence[health.ReportedWorker],
-        pauses: list[Pause],
+        pauses: list[QueuePause],
         counted: Mapping[str, int],
     ) -> "JobFacts":
         """Query the database. Queues in *counted* are not counted again."""

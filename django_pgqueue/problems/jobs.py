@@ -8,8 +8,8 @@ from django_pgqueue.core.formatting import format_count, format_duration
 from django_pgqueue.core.masking import MASK
 from django_pgqueue.core.text import manage_command
 from django_pgqueue.db.effects import Unanswered
-from django_pgqueue.db.health import RefusedJob, ReportedWorker, Schedule
-from django_pgqueue.db.paused_queues import Pause
+from django_pgqueue.db.health import FailingSchedule, RefusedJob, ReportedWorker
+from django_pgqueue.db.paused_queues import QueuePause
 from django_pgqueue.db.scan import QueueRange
 from django_pgqueue.models import schedules
 from django_pgqueue.models.effects import Effect, mask_effects
@@ -107,7 +107,7 @@ def late_queues(
             yield Problem("late_queue", Severity.ERROR, text, remedy, jobs_page(status="due", queue=name))
 
 
-def outage(pause: Pause) -> Problem:
+def outage(pause: QueuePause) -> Problem:
     text = gettext("Queue %(queue)s has been paused by an outage since %(since)s: %(reason)s.") % {
         "queue": quoted(pause.queue_name),
         "since": format_timestamp(pause.paused_at),
@@ -119,7 +119,7 @@ def outage(pause: Pause) -> Problem:
     return Problem("outage", Severity.ERROR, text, remedy, jobs_page(status="pending", queue=pause.queue_name))
 
 
-def paused_queue(pause: Pause, backend: str) -> Problem:
+def paused_queue(pause: QueuePause, backend: str) -> Problem:
     text = gettext("Queue %(queue)s was paused by %(name)s on %(since)s%(note)s.") % {
         "queue": quoted(pause.queue_name),
         "name": pause.paused_by,
@@ -155,7 +155,7 @@ def schedules_off(backend: str) -> Problem:
     return Problem("schedules_off", Severity.INFO, text % {"backend": quoted(backend)})
 
 
-def failing_schedule(schedule: Schedule, using: str) -> Problem:
+def failing_schedule(schedule: FailingSchedule, using: str) -> Problem:
     page = Link("django_pgqueue_schedule_changelist", {})
     if schedule.problem:
         row = schedules.Schedule.objects.using(using).filter(pk=schedule.id).first()

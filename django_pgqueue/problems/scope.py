@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from django_pgqueue.backend import PgQueueBackend
+from django_pgqueue.core.backends import ConfiguredBackend
 from django_pgqueue.core.queues import Queues
 from django_pgqueue.db.health import ReportedWorker
 from django_pgqueue.db.workers import MAX_WAIT_SECONDS as MAX_WAIT_SECONDS
@@ -34,7 +34,7 @@ class Scope:
     @classmethod
     def for_backend(
         cls,
-        backend: PgQueueBackend,
+        backend: ConfiguredBackend,
         queue_names: Iterable[str] = (),
         *,
         hostname: str | None = None,

@@ -12,6 +12,7 @@ from functools import wraps
 from typing import Any
 
 from django.db import connections
+from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.utils import debug_transaction
 from psycopg.pq import TransactionStatus
 
@@ -34,7 +35,7 @@ def emulate_autocommit() -> Iterator[list["AutocommitEmulator"]]:
         ]
 
 
-def _transaction_status(connection: Any) -> TransactionStatus | None:
+def _transaction_status(connection: BaseDatabaseWrapper) -> TransactionStatus | None:
     return None if connection.connection is None else connection.connection.info.transaction_status
 
 
@@ -46,7 +47,7 @@ class AutocommitEmulator:
     rolled back.
     """
 
-    def __init__(self, connection: Any) -> None:
+    def __init__(self, connection: BaseDatabaseWrapper) -> None:
         self.alias = connection.alias
         self._connection = connection
         self._hooks: list[Any] = connection.run_on_commit  # the test's on_commit() callbacks

@@ -9,6 +9,7 @@ from typing import Any
 import psycopg
 from django.core.cache import caches
 from django.db import connections
+from django.db.backends.base.base import BaseDatabaseWrapper
 from django.urls import set_script_prefix
 from psycopg.sql import Composable
 
@@ -59,7 +60,7 @@ def run_as_in_a_worker(function: Callable[..., Any], *args: Any) -> Any:
 
 
 @contextmanager
-def _undoing_session_changes(connection: Any) -> Iterator[None]:
+def _undoing_session_changes(connection: BaseDatabaseWrapper) -> Iterator[None]:
     """
     Restore the session settings that the block's statements name, and drop the temporary tables that they create.
 

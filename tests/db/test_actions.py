@@ -24,7 +24,7 @@ from django_pgqueue.db import actions
 from django_pgqueue.db.base import CANCEL_CHANNEL
 from django_pgqueue.exceptions import TaskCancelled
 from django_pgqueue.models import Job, JobAttempt, querysets
-from django_pgqueue.models.managers import Changed
+from django_pgqueue.models.querysets import Changed
 from django_pgqueue.testing import run_jobs
 from tests.support.app.models import Mark
 from tests.support.app.tasks import nothing

@@ -42,7 +42,7 @@ from django_pgqueue.db.base import fetch, is_lock_conflict, is_refusal
 from django_pgqueue.db.finalize import finalize, finalize_isolating_errors
 from django_pgqueue.db.pipeline import Pipeline
 from django_pgqueue.models import Job
-from django_pgqueue.models.managers import Changed
+from django_pgqueue.models.querysets import Changed
 from tests.support.helpers import (
     InThread,
     actor,

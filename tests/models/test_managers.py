@@ -8,7 +8,7 @@ from django.core.management import CommandError, call_command
 from django.db import connections
 
 from django_pgqueue.models import Job, JobAttempt, Worker
-from django_pgqueue.models.managers import Changed
+from django_pgqueue.models.querysets import Changed
 from django_pgqueue.testing import run_jobs
 from tests.support.app.tasks import add, nothing
 from tests.support.app.worker_tasks import fail

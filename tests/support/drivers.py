@@ -220,7 +220,7 @@ class ClaimerDriver:
 
     @property
     def is_idle(self) -> bool:
-        return self.claimer.is_drained
+        return self.claimer.has_no_due_jobs
 
     @property
     def is_due(self) -> bool:

@@ -214,7 +214,7 @@ class TestClaiming:
         refuse_by_trigger(job_id)
         transaction = make_transaction(burst=True)
 
-        wait_until(lambda: not claim(transaction, times=1) and transaction._claimer.is_drained, "the burst to end")
+        wait_until(lambda: not claim(transaction, times=1) and transaction._claimer.has_no_due_jobs, "the burst to end")
 
     @pytest.mark.system
     def test_hundreds_of_refused_jobs_block_no_others_and_are_logged_in_batches(self, make_transaction, caplog):

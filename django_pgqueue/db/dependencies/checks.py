@@ -225,7 +225,7 @@ class Window(NamedTuple):
     to_watch: list[int]
 
 
-class Released(NamedTuple):
+class ReleasedJob(NamedTuple):
     """A job whose dependencies have finished. If it *has_group*, it now waits for admission."""
 
     queue_name: str
@@ -245,7 +245,7 @@ class Result:
     """
 
     position: int
-    released: list[Released] = field(default_factory=list)
+    released: list[ReleasedJob] = field(default_factory=list)
     refused: dict[int, BaseException] = field(default_factory=dict)
     has_more: bool = False
     was_locked: bool = False
@@ -308,7 +308,7 @@ class _Batch:
     """Runs *checks*. Those that need a row which is *locked* have to be repeated later."""
 
     def __init__(self, connection: Connection, checks: Sequence[Check]) -> None:
-        self.released: list[Released] = []
+        self.released: list[ReleasedJob] = []
         self.locked: list[Check] = []
         self._connection = connection
         self._checks = checks
@@ -393,7 +393,7 @@ class _Batch:
         if self._to_cancel:
             change(connection, CANCEL_SQL, {"ids": list(self._to_cancel)})
         if ids := sorted(self._to_release - self._to_cancel):
-            self.released += [Released(*row) for row in fetch(connection, RELEASE_SQL, {"ids": ids})]
+            self.released += [ReleasedJob(*row) for row in fetch(connection, RELEASE_SQL, {"ids": ids})]
         _request(connection, self._next_checks)
 
 

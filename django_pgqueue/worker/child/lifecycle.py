@@ -289,8 +289,8 @@ class Child:
         claimer = self.loop.claimer
         is_updating = self._limits.is_busy or bool(self._requests)  # in this order: an update ends with a request
         # The supervisor's maintenance may still make jobs due.
-        is_drained = claimer.is_drained and claimer.idle_since >= self._claim_table.vital("maintained_at")
-        return self.loop.is_drained or (is_drained and not is_updating)
+        is_idle = claimer.has_no_due_jobs and claimer.idle_since >= self._claim_table.vital("maintained_at")
+        return self.loop.is_drained or (is_idle and not is_updating)
 
     def _has_outlasted_grace(self) -> bool:
         """Whether time is up. When the grace period ends, interrupt running tasks and allow them a little longer."""

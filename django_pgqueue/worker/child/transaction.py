@@ -21,7 +21,7 @@ from typing import NamedTuple
 import psycopg
 
 from django_pgqueue.core import clock
-from django_pgqueue.core.outcomes import Claim, FinalizeResult, Released
+from django_pgqueue.core.outcomes import Claim, ClaimedJob, FinalizeResult, Released
 from django_pgqueue.db import claim as claiming
 from django_pgqueue.db import leases
 from django_pgqueue.db.base import is_lock_conflict, is_privilege_missing, is_refusal, is_row_error, is_schema_missing
@@ -29,7 +29,7 @@ from django_pgqueue.db.batches import savepoint, write_isolating_errors
 from django_pgqueue.db.connection import Session, WatchedConnection
 from django_pgqueue.db.finalize import finalize
 from django_pgqueue.db.limits.admission import Admitted, notify_workers
-from django_pgqueue.db.paused_queues import Pause, pauses
+from django_pgqueue.db.paused_queues import QueuePause, pauses
 from django_pgqueue.db.reconnect import Outage, Stall
 from django_pgqueue.worker.claiming.claimer import Claimer
 from django_pgqueue.worker.claiming.owner_names import OwnerNames
@@ -49,7 +49,7 @@ class TransactionResult(NamedTuple):
     """
 
     finalize_result: FinalizeResult
-    claimed: Sequence[claiming.ClaimedJob] = ()
+    claimed: Sequence[ClaimedJob] = ()
     earlier: dict[int, list[claiming.EarlierAttempt]] = {}  # previous attempts, by job id
     lease_expires_at: float = 0.0
 
@@ -100,7 +100,7 @@ class LoopTransaction:
             and not (releases_unconfirmed or claimer.is_isolating or checks_admission)
         )
         admitted: Sequence[Admitted] = ()
-        claimed: list[claiming.ClaimedJob] = []
+        claimed: list[ClaimedJob] = []
         earlier: dict[int, list[claiming.EarlierAttempt]] = {}
         connection: WatchedConnection | None = None
         try:
@@ -162,7 +162,7 @@ class LoopTransaction:
                 self._claimer.request_admission_check()
                 logger.info("Released %d job(s) whose claim was never confirmed.", len(jobs) - len(refused))
 
-    def read_pauses(self, backend: str) -> list[Pause]:
+    def read_pauses(self, backend: str) -> list[QueuePause]:
         """Return the queue pauses of *backend*, or none if their table is missing or not readable."""
         try:
             with self._session.single() as connection:

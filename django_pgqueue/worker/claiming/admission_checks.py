@@ -8,6 +8,7 @@ a group cost no extra statement.
 
 from collections import Counter
 from collections.abc import Sequence
+from math import inf
 
 from django_pgqueue.core import clock
 from django_pgqueue.core.backoff import DoublingDelay
@@ -34,8 +35,6 @@ CHEAP_SECONDS = 0.004
 PAUSE_FACTOR = 50
 MAX_PAUSE_SECONDS = 5.0
 
-INFINITY = float("inf")
-
 
 class AdmissionChecker:
     """
@@ -46,12 +45,12 @@ class AdmissionChecker:
 
     def __init__(self, database_clock: DatabaseClock, queues: Queues) -> None:
         self.queues = queues
-        self.next_at = INFINITY  # when a check is due; monotonic, like all times ending in _at
-        self.accept_at = INFINITY  # when an offer can be accepted
+        self.next_at = inf  # when a check is due; monotonic, like all times ending in _at
+        self.accept_at = inf  # when an offer can be accepted
         self.are_in_use = False  # whether the last scan saw any check, due or not
         self._database_clock = database_clock
         self._admitted: Counter[str] = Counter()
-        self._cursor = -INFINITY  # by the database clock
+        self._cursor = -inf  # by the database clock
         self._full_scan_at = 0.0
         self._is_expensive = False
         self._expects_groups = False  # as the last checks found
@@ -64,19 +63,19 @@ class AdmissionChecker:
     @property
     def since(self) -> float:
         """Where a scan starts searching for checks, by the database clock."""
-        return self._cursor if self._is_expensive and clock.now() < self._full_scan_at else -INFINITY
+        return self._cursor if self._is_expensive and clock.now() < self._full_scan_at else -inf
 
     def learn(self, scanned: ScanResult) -> None:
         """Record the earliest check and the oldest offer that a scan found."""
         offset = clock.now() - scanned.clock
-        self.are_in_use = scanned.check_due_at < INFINITY
+        self.are_in_use = scanned.check_due_at < inf
         self.next_at = max(scanned.check_due_at + offset, self._backoff_until)
         self.accept_at = scanned.offered_at + ACCEPT_AFTER_SECONDS + offset
         self._cursor = min(self._cursor, scanned.check_due_at - 0.001)  # allow for float rounding
 
     def is_due(self, wanted: int = 0) -> bool:
         """Return whether a transaction that claims *wanted* jobs should also run admission checks."""
-        return clock.now() >= min(self.next_at, self.accept_at if wanted else INFINITY)
+        return clock.now() >= min(self.next_at, self.accept_at if wanted else inf)
 
     def wake(self) -> None:
         """Run checks in the next transaction, because a job in a concurrency group has ended."""
@@ -96,10 +95,10 @@ class AdmissionChecker:
         """Accept up to *wanted* offers, then admit the jobs for which there is capacity."""
         if wanted and clock.now() >= self.accept_at:
             accepted = offers.accept(connection, wanted, self.queues.names_to_scan, self.queues.excluded)
-            self.accept_at = 0.0 if accepted == wanted else INFINITY
+            self.accept_at = 0.0 if accepted == wanted else inf
         began, now = clock.now(), self._database_clock.now()
         is_full_scan = began >= self._full_scan_at
-        since = -INFINITY if is_full_scan else self._cursor
+        since = -inf if is_full_scan else self._cursor
         result = admission.admit(
             connection, since, isolate_errors=began < self._isolate_errors_until, expects_groups=self._expects_groups
         )
@@ -144,5 +143,5 @@ class AdmissionChecker:
         if is_refused:
             self._isolate_errors_until = now + ISOLATE_ERRORS_SECONDS
         self.next_at = self._backoff_until = now + (self._error_backoff.next() if is_repeated else 0.0)
-        self.accept_at = INFINITY  # until the next scan
+        self.accept_at = inf  # until the next scan
         self._full_scan_at = 0.0

@@ -9,6 +9,7 @@ ends between two of the supervisor's polls.
 import logging
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
+from math import inf
 from operator import attrgetter
 from types import SimpleNamespace
 
@@ -21,7 +22,7 @@ from django_pgqueue.db import paused_queues
 from django_pgqueue.db.base import Connection
 from django_pgqueue.db.claim import claim, due
 from django_pgqueue.db.connection import Session
-from django_pgqueue.db.paused_queues import Pause
+from django_pgqueue.db.paused_queues import QueuePause
 from django_pgqueue.db.reconnect import describe
 from django_pgqueue.db.scan import scan_queues
 from django_pgqueue.exceptions import Unavailable
@@ -34,8 +35,6 @@ logger = logging.getLogger("django_pgqueue")
 
 POLL_INTERVAL_SECONDS = 1.0  # or POLL_SECONDS, if that is less
 MAX_DELAY_SECONDS = 30.0
-
-INFINITY = float("inf")
 
 
 class CircuitBreaker:
@@ -79,14 +78,14 @@ class CircuitBreaker:
             except psycopg.Error as error:
                 logger.warning("Could not record the outage of queue %r. %s", queue_name, describe(error))
 
-    def learn(self, pauses: Sequence[Pause]) -> None:
+    def learn(self, pauses: Sequence[QueuePause]) -> None:
         """Record the current *pauses*. A queue that an operator has also paused isn't probed."""
         unavailable = {
             pause.queue_name for pause in pauses if pause.is_outage and self._config.queues.serves(pause.queue_name)
         }
         self.probes = {probe: queue_name for probe, queue_name in self.probes.items() if queue_name in unavailable}
         self.to_probe = unavailable - {pause.queue_name for pause in pauses if not pause.is_outage}
-        self._poll_at(clock.now() + min(self._config.poll, POLL_INTERVAL_SECONDS) if unavailable else INFINITY)
+        self._poll_at(clock.now() + min(self._config.poll, POLL_INTERVAL_SECONDS) if unavailable else inf)
 
     def claim(self, connection: Connection, names: OwnerNames, excluded_ids: Collection[int]) -> list[ClaimedJob]:
         """Claim a probe if one is due and no other child has taken it. Skip the jobs in *excluded_ids*."""

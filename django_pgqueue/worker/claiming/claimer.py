@@ -17,7 +17,7 @@ from django_pgqueue.core.backoff import DoublingDelay
 from django_pgqueue.core.outcomes import ClaimedJob
 from django_pgqueue.db.claim import claim, claim_isolating_errors
 from django_pgqueue.db.limits.admission import Admitted
-from django_pgqueue.db.paused_queues import Pause
+from django_pgqueue.db.paused_queues import QueuePause
 from django_pgqueue.worker.config import WorkerConfig
 from django_pgqueue.worker.quarantine import Quarantine
 
@@ -97,7 +97,7 @@ class Claimer:
         if self._mode in (Mode.IDLE, Mode.SCANNING):
             self._set_mode(Mode.SCANNING)
 
-    def set_pauses(self, pauses: Sequence[Pause]) -> bool:
+    def set_pauses(self, pauses: Sequence[QueuePause]) -> bool:
         """Stop claiming from queues with *pauses*, except for probes. Return whether any queue is newly paused."""
         self.circuit_breaker.learn(pauses)
         if self.circuit_breaker.to_probe:
@@ -158,7 +158,7 @@ class Claimer:
         return self._mode is Mode.ISOLATING
 
     @property
-    def is_drained(self) -> bool:
+    def has_no_due_jobs(self) -> bool:
         """Whether no job is due. Jobs locked by another transaction count as due."""
         checker = self.admission_checker
         is_admission_idle = checker.next_at > clock.now() + 0.1 and checker.accept_at == float("inf")

@@ -11,6 +11,7 @@ Positions use the database clock.
 
 from bisect import bisect_left, insort
 from collections.abc import Collection, Sequence, Set
+from math import inf
 
 from django_pgqueue.core import clock
 from django_pgqueue.core.outcomes import ClaimedJob
@@ -25,8 +26,7 @@ SHORT_TRANSACTION_SECONDS = 1.0
 ACTIVE_SECONDS = 2.0
 MAX_ACTIVE_RANGES = 20
 
-INFINITY = float("inf")
-NEVER_USED = (-INFINITY, -INFINITY)
+NEVER_USED = (-inf, -inf)
 
 Key = tuple[str, int]  # a range's queue and priority
 Position = tuple[float, int]  # a job's available_at and id
@@ -55,15 +55,15 @@ class Cursors:
 
     def __init__(self, processes: int = 1) -> None:
         self.clock = DatabaseClock()
-        self.oldest = INFINITY  # the earliest position of any cursor so far, by the database clock
+        self.oldest = inf  # the earliest position of any cursor so far, by the database clock
         self._overlap_jobs = max(OVERLAP_JOBS // processes, 1)
         self._ranges: dict[Key, QueueRange] = {}
         self._before_scan: dict[Key, Position] = {}  # previous positions of the cursors that were rewound
         self._claimed: dict[Key, list[Position]] = {}  # the newest jobs that this child has claimed, sorted
         self._seen_at: dict[Key, float] = {}  # when a scan last saw a job in the range; monotonic
         self._used_at: dict[Key, tuple[float, float]] = {}  # the last two claims that got a job, in order; monotonic
-        self._scanned_at = -INFINITY  # by the database clock
-        self._known_until = INFINITY  # unknown ranges may have jobs that are due after this; by the database clock
+        self._scanned_at = -inf  # by the database clock
+        self._known_until = inf  # unknown ranges may have jobs that are due after this; by the database clock
 
     @property
     def known(self) -> Collection[QueueRange]:
@@ -125,7 +125,7 @@ class Cursors:
         """Return the seconds until a future job may be due, according to the last scan, or ``inf``."""
         # Compare with the time of the scan, not with now: the job may have become due since without being claimed.
         firsts = (queue_range.first_available_at for queue_range in self._ranges.values())
-        first = min((first for first in firsts if first > self._scanned_at), default=INFINITY)
+        first = min((first for first in firsts if first > self._scanned_at), default=inf)
         return max(min(first, self._known_until) - self.clock.now(), 0.0)
 
     def learn(self, scanned: ScanResult, *, are_scans_expensive: bool, forget_after: float) -> None:
@@ -148,7 +148,7 @@ class Cursors:
             if now - self._seen_at[key] > forget_after:
                 self._forget(key)
             else:
-                self._advance(key, recent if are_scans_expensive else -INFINITY, INFINITY)
+                self._advance(key, recent if are_scans_expensive else -inf, inf)
         self._used_at = {
             key: times for key, times in self._used_at.items() if key in self._ranges or now - times[1] < ACTIVE_SECONDS
         }
@@ -168,7 +168,7 @@ class Cursors:
         if queue_range is not None:
             self._before_scan.setdefault(key, (queue_range.cursor_at, queue_range.cursor_id))
         self._seen_at.setdefault(key, clock.now())
-        if cursor_at > -INFINITY:
+        if cursor_at > -inf:
             self.oldest = min(self.oldest, cursor_at)
         return True
 
@@ -183,7 +183,7 @@ class Cursors:
     def dormant(self, seconds: float) -> set[Key]:
         """Return the ranges in which the last scan saw jobs, but none that is due within *seconds*."""
         until = self._scanned_at + seconds
-        return {key for key, each in self._ranges.items() if until < each.first_available_at < INFINITY}
+        return {key for key, each in self._ranges.items() if until < each.first_available_at < inf}
 
     def forget_dormant(self, seconds: float, crowded: Set[Key], *, keep_used: bool) -> None:
         """

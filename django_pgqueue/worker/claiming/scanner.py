@@ -18,6 +18,7 @@ jobs, the scanner drops them, and scans with a lookahead (see `db.scan`) find ea
 
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
+from math import inf
 
 from django_pgqueue.core import clock
 from django_pgqueue.core.outcomes import ClaimedJob
@@ -54,8 +55,6 @@ SLICE_SECONDS = 0.02  # the target for one slice of older entries
 MIN_LOOKBACK_SECONDS = 1.0
 GROWTH = 4.0  # the largest factor by which the window or a slice changes in one step
 GROW_AGAIN_SECONDS = 30.0  # how long the window stays small after shrinking
-
-INFINITY = float("inf")
 
 
 class Scanner:
@@ -102,7 +101,7 @@ class Scanner:
         """
         cursors = self.cursors
         began = clock.now()
-        since = -INFINITY if full else cursors.clock.now() - self._lookback.seconds
+        since = -inf if full else cursors.clock.now() - self._lookback.seconds
         windows = [ScanWindow(each.queue_name, each.priority, min(since, each.cursor_at)) for each in cursors.known]
         scanned = self._query(connection, windows)
         took = clock.now() - began
@@ -178,7 +177,7 @@ class Scanner:
 
     def _measure_overhead(self, connection: Connection) -> float:
         began = clock.now()
-        empty_windows = [ScanWindow(each.queue_name, each.priority, since=INFINITY) for each in self.cursors.known]
+        empty_windows = [ScanWindow(each.queue_name, each.priority, since=inf) for each in self.cursors.known]
         self._query(connection, empty_windows)
         return clock.now() - began
 
@@ -196,7 +195,7 @@ class Lookahead:
     def __init__(self) -> None:
         self.seconds: float | None = None
         self.crowded: set[Key] = set()
-        self._max_overhead_seconds = INFINITY
+        self._max_overhead_seconds = inf
         self._may_start_at = 0.0  # monotonic
         self._measure_at = 0.0  # monotonic
 
@@ -282,7 +281,7 @@ class Lookback:
     """
 
     def __init__(self, processes: int = 1) -> None:
-        self.seconds = INFINITY
+        self.seconds = inf
         self._processes = processes
         self._was_expensive = False  # the previous scan
         self._may_grow_at = 0.0  # monotonic
@@ -292,7 +291,7 @@ class Lookback:
 
     @property
     def is_limited(self) -> bool:
-        return self.seconds < INFINITY
+        return self.seconds < inf
 
     def record_scan(self, index_seconds: float, age_of_oldest: float) -> None:
         """
@@ -303,13 +302,13 @@ class Lookback:
         now = clock.now()
         was_expensive, self._was_expensive = self._was_expensive, index_seconds > EXPENSIVE_SECONDS
         if was_expensive and self._was_expensive:
-            shorter = MIN_LOOKBACK_SECONDS if self.seconds == INFINITY else self.seconds / GROWTH
+            shorter = MIN_LOOKBACK_SECONDS if self.seconds == inf else self.seconds / GROWTH
             self.seconds = max(shorter, MIN_LOOKBACK_SECONDS)
             self._may_grow_at = now + GROW_AGAIN_SECONDS
         elif index_seconds < CHEAP_SECONDS and now > self._may_grow_at:
             self.seconds *= GROWTH
             if self.seconds > age_of_oldest:
-                self.seconds = INFINITY
+                self.seconds = inf
 
     # ---- Slices before the window
 
@@ -320,11 +319,11 @@ class Lookback:
         """Return the start and end of the next slice. All four times use the database clock."""
         until = now - self.seconds if self._slice_until is None else self._slice_until
         since = until - self._slice_width
-        return (since if since > oldest else -INFINITY), until
+        return (since if since > oldest else -inf), until
 
     def record_slice(self, since: float, took: float, index_seconds: float) -> None:
         """Schedule and size the next slice, after the one starting at *since* *took* this many seconds in total."""
-        self._slice_until = None if since == -INFINITY else since
+        self._slice_until = None if since == -inf else since
         self._slice_width *= max(min(SLICE_SECONDS / max(index_seconds, 1e-6), GROWTH), 1 / GROWTH)
         pause = max(MIN_BUSY_PAUSE_SECONDS, BUSY_FACTOR / 2 * took)
         self._next_slice_at = clock.now() + self._processes * pause

@@ -25,7 +25,7 @@ from queue import SimpleQueue
 import psycopg
 
 from django_pgqueue.core import clock
-from django_pgqueue.db import workers
+from django_pgqueue.db import effects, quotas, workers
 from django_pgqueue.db.base import is_lock_conflict, is_privilege_missing, is_schema_missing
 from django_pgqueue.db.leases import Running
 from django_pgqueue.db.reconnect import UNAVAILABLE_ERRORS, describe
@@ -39,7 +39,7 @@ from .burst_scheduler import BurstScheduler
 from .expirer import Expirer
 from .heartbeat import Heartbeat
 from .pause_watcher import Drain, PauseWatcher
-from .pruner import EffectPruner, Pruner, QuotaPruner
+from .pruner import Pruner, TablePruner
 from .recovery import DeadChild, DeadChildren, DeadLetters, DeadWorkers
 from .routines import Routine, Unfinished
 from .scheduler import Scheduler
@@ -94,8 +94,9 @@ class MaintenanceThread(RestartingThread):
         unrecoverable = Quarantine("recovered")
         self._dead_children = DeadChildren(config, self.session, unrecoverable, self._record_failures)
         self._dead_workers = DeadWorkers(config, self.session, self._heartbeat, unrecoverable, self._record_failures)
-        pruner, effect_pruner = Pruner(config, self.session), EffectPruner(self.session)
-        quota_pruner = QuotaPruner(self.session)
+        pruner = Pruner(config, self.session)
+        effect_pruner = TablePruner("effects", effects.prune, self.session)
+        quota_pruner = TablePruner("idle quotas", quotas.prune, self.session)
         repair = AdmissionRepair(name, self.session)
         self._expirer = Expirer(self.session, self.stats_writer.add)
         if config.burst:  # its pass doesn't depend on the poll

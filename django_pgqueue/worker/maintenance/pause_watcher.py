@@ -73,7 +73,7 @@ class PauseWatcher:
         self._session = session
         self._children = children
         self._drain = drain
-        self._pauses: list[paused_queues.Pause] = []
+        self._pauses: list[paused_queues.QueuePause] = []
         self._unnotified: list[ChildProcess] = []  # children whose pipe was full
         self._is_acknowledged = True  # all children were notified, and the database records that
 
@@ -97,7 +97,7 @@ class PauseWatcher:
             self._is_acknowledged = True
         return POLL_INTERVAL_SECONDS
 
-    def _log_changes(self, pauses: list[paused_queues.Pause]) -> None:
+    def _log_changes(self, pauses: list[paused_queues.QueuePause]) -> None:
         for pause in pauses:
             if pause not in self._pauses:
                 logger.log(logging.WARNING if pause.is_outage else logging.INFO, "The queue %s.", pause)

@@ -11,12 +11,13 @@ quarantined.
 
 import logging
 import random
+from collections.abc import Callable
 
 import psycopg
 
 from django_pgqueue.core import clock
-from django_pgqueue.db import effects, pruning, quotas
-from django_pgqueue.db.base import is_row_error
+from django_pgqueue.db import pruning
+from django_pgqueue.db.base import Connection, is_row_error
 from django_pgqueue.worker.config import WorkerConfig
 from django_pgqueue.worker.quarantine import Quarantine
 
@@ -44,7 +45,7 @@ class _Scan:
         self.after = 0
         self._skipping_seconds = 0.0
 
-    def advance(self, pruned: pruning.Pruned | effects.Pruned, rows: int, took: float) -> float:
+    def advance(self, pruned: pruning.Pruned, rows: int, took: float) -> float:
         """Move past a slice of up to *rows* that *took* this many seconds. Return the seconds until the next one."""
         if pruned.finished or pruned.last_id is None:
             pause = min(max(PRUNE_PAUSE_SECONDS, IDLE_FACTOR * self._skipping_seconds), MAX_IDLE_SECONDS)
@@ -117,35 +118,23 @@ class Pruner:
         return Unfinished(SLICE_PAUSE_SECONDS)
 
 
-class EffectPruner:
-    """Delete expired effects. They have their own retention period, independent of RETENTION_SECONDS."""
+class TablePruner:
+    """Delete the old rows of a table that has its own retention period. *name* says what they are, for the log."""
 
-    def __init__(self, session: MaintenanceSession) -> None:
+    def __init__(
+        self, name: str, prune_slice: Callable[[Connection, int, int], pruning.Pruned], session: MaintenanceSession
+    ) -> None:
         self.batch = Batch(PRUNE_ROWS)
+        self._name = name
+        self._prune_slice = prune_slice
         self._session = session
         self._scan = _Scan()
 
     def prune(self) -> float:
-        """Delete the expired effects in the next slice. Return the seconds until the following slice."""
+        """Delete the old rows in the next slice. Return the seconds until the following slice."""
         began = clock.now()
         with self._session.single() as connection:
-            pruned = effects.prune(connection, self._scan.after, self.batch.rows)
+            pruned = self._prune_slice(connection, self._scan.after, self.batch.rows)
         if pruned.deleted:
-            logger.debug("Deleted %d effects.", pruned.deleted)
-        return self._scan.advance(pruned, self.batch.rows, clock.now() - began)
-
-
-class QuotaPruner:
-    """Delete the rows of idle quotas. The next call creates such a row again."""
-
-    def __init__(self, session: MaintenanceSession) -> None:
-        self.batch = Batch(PRUNE_ROWS)
-        self._session = session
-        self._scan = _Scan()
-
-    def prune(self) -> float:
-        """Delete the idle quotas in the next slice. Return the seconds until the following slice."""
-        began = clock.now()
-        with self._session.single() as connection:
-            pruned = quotas.prune(connection, self._scan.after, self.batch.rows)
+            logger.debug("Deleted %d %s.", pruned.deleted, self._name)
         return self._scan.advance(pruned, self.batch.rows, clock.now() - began)

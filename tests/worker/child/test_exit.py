@@ -19,7 +19,7 @@ def test_burst_scans_again_after_a_lost_claim(make_driver):
     """The lost job may have enqueued others."""
     driver = make_driver(burst=True)
     lost = enqueue()
-    driver.run_until(lambda: driver.claimer.is_drained)
+    driver.run_until(lambda: driver.claimer.has_no_due_jobs)
     here("UPDATE django_pgqueue_job SET claim_version = 7")
     following = enqueue()
     driver.lose(Claim(lost, 1))

@@ -450,6 +450,6 @@ def test_only_a_follower_leaves_a_delayed_job_to_its_next_poll(make_driver, is_f
     driver = make_driver()
     driver.claim_table.set_vitals(follower_since=float(is_follower))
 
-    driver.run_until(lambda: driver.claimer.is_drained)
+    driver.run_until(lambda: driver.claimer.has_no_due_jobs)
 
     assert (driver.claimer.next_at - driver.clock.now > 5) is is_follower

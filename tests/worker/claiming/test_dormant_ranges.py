@@ -9,7 +9,7 @@ from django.utils import timezone
 from django_pgqueue.core.outcomes import Claim, ErrorRecord, Released, Retried
 from django_pgqueue.core.queues import Queues
 from django_pgqueue.db import scan
-from django_pgqueue.db.paused_queues import Pause
+from django_pgqueue.db.paused_queues import QueuePause
 from django_pgqueue.models import Job
 from django_pgqueue.worker.claiming import cursors, scanner
 from django_pgqueue.worker.claiming.owner_names import OwnerNames
@@ -243,7 +243,7 @@ def test_paused_and_unserved_queues_are_left_alone(session, clock):
     for queues in Queues(excluded=("other",)), Queues(named=tuple(SOME_NAMES)):
         driver = ClaimerDriver(session, clock, queues=queues)
         driver.claim_until_idle()
-        driver.claimer.set_pauses([Pause(SOME_NAMES[3], "operator", "", timezone.now(), None)])
+        driver.claimer.set_pauses([QueuePause(SOME_NAMES[3], "operator", "", timezone.now(), None)])
         _, paused, served = (enqueue(queue_name=name) for name in ("other", SOME_NAMES[3], SOME_NAMES[4]))
 
         assert driver.claim() == [served]
