@@ -8,6 +8,7 @@ The admin never writes a schedule's progress, and saves only the fields that the
 """
 
 from collections.abc import Callable
+from datetime import UTC, datetime
 from typing import Any, NamedTuple
 
 from django.contrib import admin, messages
@@ -257,8 +258,10 @@ class ScheduleAdmin(ReadOnlyAdmin):
 
     @admin.display(description=_("next run"), empty_value="")
     def next_run(self, schedule: Schedule) -> SafeString | None:
-        runs = schedule.next_runs(1)
-        return format_html(gettext("next {time}"), time=relative_time(runs[0])) if runs else None
+        if not (runs := schedule.next_runs(1)):
+            return None
+        text = gettext("next {time}") if runs[0] > datetime.now(UTC) else gettext("was due {time}")
+        return format_html(text, time=relative_time(runs[0]))
 
     @admin.display(description=_("next runs"))
     def next_runs(self, schedule: Schedule) -> SafeString | None:

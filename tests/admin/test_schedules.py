@@ -50,6 +50,7 @@ def test_list_shows_timing_and_last_run(admin):
 
     assert "At 02:30 on Monday through Friday (Europe/Berlin)" in page
     assert f'/job/{job.pk}/change/">job {job.pk}</a> <span class="pgqueue-state failed">failed' in page
+    assert "was due <" in page
 
 
 @pytest.mark.parametrize(
