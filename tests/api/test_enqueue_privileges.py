@@ -3,10 +3,13 @@
 from contextlib import contextmanager
 
 import pytest
+from django.apps import apps
 from django.db import ProgrammingError, transaction
 
 from django_pgqueue.models import Effect, Job
+from tests.support.app.models import Mark
 from tests.support.app.tasks import nothing
+from tests.support.documents import DOCS, blocks
 from tests.support.helpers import here
 
 pytestmark = pytest.mark.django_db
@@ -75,3 +78,17 @@ def test_an_enqueue_before_migrate_names_the_remedy(kind):
         KINDS[kind][1](first)
 
     assert raised.value.__cause__.sqlstate == "42P01"
+
+
+@pytest.mark.parametrize("has_rows", [False, True], ids=["new database without our tables", "database in use"])
+def test_recipe_for_migrations_enqueues_only_if_there_are_rows(has_rows):
+    [recipe] = [block.text for block in blocks(DOCS / "howto/enqueue.md") if "schema_editor" in block.text]
+    exec(recipe.replace('"shop", "Order"', repr(Mark._meta.label)), names := {"fill_totals": nothing})
+    if has_rows:
+        Mark.objects.create()
+    else:
+        here("ALTER TABLE django_pgqueue_job RENAME TO missing")
+
+    names["fill_totals_later"](apps, None)
+
+    assert here(f"SELECT count(*) FROM {'django_pgqueue_job' if has_rows else 'missing'}") == [(int(has_rows),)]
