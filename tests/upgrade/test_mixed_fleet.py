@@ -60,8 +60,9 @@ def test_a_released_worker_that_ignores_a_feature_is_reported(site, start_worker
     assert outdated() == []
 
 
-def test_a_worker_of_format_3_runs_beside_a_current_one_without_a_problem(site, start_worker):
-    site.install("0.3.0")
+@pytest.mark.parametrize(("release", "number"), [("0.3.0", None), ("0.4.0", 4)])
+def test_a_recent_worker_runs_beside_a_current_one_without_a_problem(site, start_worker, release, number):
+    site.install(release)
     old = start_worker(**site.environment | {"DATABASE_NAME": connection.settings_dict["NAME"]})
     current = start_worker("--queue", "email")
     wait_until(lambda: Worker.objects.count() == 2, "both heartbeats")
@@ -69,7 +70,8 @@ def test_a_worker_of_format_3_runs_beside_a_current_one_without_a_problem(site, 
     run_job(expires_at=timezone.now() + timedelta(days=1))
 
     assert outdated() == []
-    assert dict(Worker.objects.values_list("process_id", "release")) == {old.pid: None, current.pid: len(RELEASES) + 1}
+    numbers = dict(Worker.objects.values_list("process_id", "release"))
+    assert numbers == {old.pid: number, current.pid: len(RELEASES) + 1}
     assert Worker.objects.get(process_id=old.pid).drain()
     wait_until(Worker.objects.filter(is_claiming=False).exists, "the released worker to obey")
 
