@@ -28,7 +28,7 @@ from tests.support.app.models import Mark
 from tests.support.app.tasks import act, act_async, act_atomically, act_with_context, add, nothing
 from tests.support.app.worker_tasks import leave_transaction_open
 from tests.support.documents import ROOT
-from tests.support.helpers import PATIENCE_SECONDS, InThread, backend, claim_jobs, row, wait_until
+from tests.support.helpers import PATIENCE_SECONDS, InThread, backend, claim_jobs, job_trigger, row, wait_until
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -236,6 +236,19 @@ def test_lease_is_renewed_and_a_cancelled_job_keeps_no_outcome(pgqueue, settings
     assert "the outcome was not recorded. It is cancelled." in pgqueue("run", job_id, code=1)
 
     assert row(job_id, "return_value") == (None,)
+
+
+def test_a_failed_renewal_is_logged_and_the_job_goes_on(pgqueue, settings, caplog):
+    def action():
+        with job_trigger("RAISE 'not now';"):
+            wait_until(lambda: f"Could not renew the lease of job {job_id}: " in caplog.text, "a failed renewal")
+
+    settings.TASKS = {"default": backend(LEASE_SECONDS=1)}
+    job_id = job_that(action)
+
+    pgqueue("run", job_id)
+
+    assert row(job_id, "status") == ("done",)
 
 
 def test_order_is_respected_without_a_worker(pgqueue):

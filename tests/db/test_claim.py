@@ -585,3 +585,16 @@ def test_uncommitted_claim_is_skipped_by_others():
         theirs = claim_on(a, 2)
 
     assert ([mine.id], ids_of(theirs)) == (ids[:1], ids[1:])
+
+
+def test_claims_differ_by_their_tokens_only_if_both_have_one():
+    claim = Claim.with_token(1, 1, token=7)
+
+    assert [claim != other for other in (Claim.with_token(1, 1, token=8), Claim(1, 1))] == [True, False]
+
+
+@pytest.mark.django_db
+def test_isolating_errors_claims_nothing_without_ranges():
+    enqueue()
+
+    assert claiming.claim_isolating_errors(connections["default"], [], "owner", 10, 60.0) == ([], [])

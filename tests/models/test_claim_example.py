@@ -6,7 +6,7 @@ import textwrap
 
 import pytest
 
-from django_pgqueue.models import Job, Pause
+from django_pgqueue.models import Job, Pause, Succeeded
 from tests.support.helpers import enqueue, row
 
 pytestmark = pytest.mark.django_db
@@ -40,3 +40,14 @@ def test_claim_ignores_pauses():
     Pause.objects.create(queue_name="imports")
 
     assert [job.id for job in Job.objects.claim("importer:1")] == [job_id]
+
+
+def test_settle_reports_what_it_wrote_and_what_was_lost():
+    enqueue()
+    enqueue()
+    kept, cancelled = (Succeeded(job.claim) for job in Job.objects.claim("importer:1", limit=2))
+    Job.objects.filter(pk=cancelled.claim.job_id).cancel()
+
+    result = Job.objects.settle([kept, cancelled])
+
+    assert (result.settled, result.lost) == ([kept], [cancelled])

@@ -241,6 +241,27 @@ class TestClaiming:
         assert {job.id: job.claim_version for job in Job.objects.all()} == {ids[0]: 3, ids[1]: 1, ids[2]: 3}
 
 
+def test_a_job_that_was_never_retried_is_forgotten(clock):
+    quarantined = quarantine.Quarantine("claimed")
+    quarantined.add([(1, ValueError("no"))])
+
+    clock.now += quarantine.LONGEST_PAUSE_SECONDS + quarantine.FORGET_SECONDS
+    quarantined.add([(2, ValueError("no"))])
+
+    assert (1 in quarantined, 2 in quarantined) == (False, True)
+
+
+def test_a_job_is_logged_even_if_the_worker_cannot_record_it(make_transaction, monkeypatch, caplog):
+    monkeypatch.setattr("django_pgqueue.db.workers.REPORT_REFUSED_SQL", "SELECT 1 / 0")
+    refused, other = enqueue_jobs(2)
+    refuse_by_trigger(refused)
+
+    assert claim(make_transaction()) == [other]
+
+    [message] = errors(caplog)
+    assert f"Quarantined job {refused}, " in message
+
+
 class TestRenewing:
     @each_way
     def test_unrenewable_lease_does_not_block_others(self, maintenance, caplog, refuse):

@@ -188,6 +188,21 @@ def test_a_locked_job_is_not_overtaken_in_an_ordered_group():
     assert admit() == [first]
 
 
+@pytest.mark.parametrize(("group", "is_overtaken"), [(ORDER, False), (TWO, True)])
+def test_a_locked_scheduled_job_that_is_due_is_overtaken_only_without_an_order(group, is_overtaken):
+    scheduled = enqueue(lane=group, run_after=timezone.now() + timedelta(days=1))
+    later = enqueue(lane=group)
+    here("UPDATE django_pgqueue_job SET available_at = now() - interval '1 min' WHERE id = %s", [scheduled])
+    with second_connection() as other:
+        sql(other, "BEGIN")
+        sql(other, "SELECT FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [scheduled])
+
+        assert admit() == ([later] if is_overtaken else [])
+
+    make_checks_due()
+    assert admit() == [scheduled]
+
+
 def test_a_deduplicated_job_waits_for_the_enqueuing_transaction():
     """Otherwise it could run without the data that this transaction writes."""
     task = tasks.add.using(job_key="k", order_key="customer:7")

@@ -6,10 +6,10 @@ import pytest
 from django.utils import timezone
 
 from django_pgqueue.core.counters import Counts
-from django_pgqueue.core.outcomes import Claim, ErrorRecord, Failed, FinalizeResult, Snoozed, Succeeded
+from django_pgqueue.core.outcomes import Cancelled, Claim, ErrorRecord, Failed, FinalizeResult, Snoozed, Succeeded
 from django_pgqueue.db.finalize import _statements_for
 from django_pgqueue.worker.child.completion import MAX_SINGLE_STATEMENT_OUTCOMES, OutcomeBuffer
-from tests.support.helpers import enqueue, row
+from tests.support.helpers import enqueue, job_trigger, row
 
 ERROR = ErrorRecord.plain(ValueError, "no")
 
@@ -47,3 +47,31 @@ def test_a_job_that_expires_before_its_slot_starts_it_is_counted_only_as_expired
 
     assert row(job_id, "status", "cancel_reason") == ("cancelled", "expired")
     assert stats.of("default", "tests.support.app.tasks.add") == Counts(expired=1)
+
+
+@pytest.mark.django_db(transaction=True)
+def test_a_job_that_its_task_cancels_is_counted_only_as_cancelled(make_driver):
+    driver = make_driver()
+    enqueue()
+    driver.run_until(lambda: driver.ids_in_flight)
+    stats = driver.child._stats_sender.stats
+    driver.child._stats_sender.send_due = lambda: None
+
+    driver.finish(1, lambda claim: Cancelled(claim, ERROR))
+    driver.run_until(lambda: not driver.ids_in_flight)
+
+    assert stats.of("default", "tests.support.app.tasks.add") == Counts(cancelled=1)
+
+
+@pytest.mark.django_db(transaction=True)
+def test_a_refused_outcome_is_logged_with_the_reason_and_fails_the_job(make_driver, caplog):
+    driver = make_driver()
+    job_id = enqueue()
+    driver.run_until(lambda: driver.ids_in_flight)
+
+    with job_trigger("IF NEW.status = 'done' THEN RAISE 'not on a Sunday'; END IF;"):
+        driver.finish(1)
+        driver.run_until(lambda: not driver.ids_in_flight)
+
+    assert row(job_id, "status") == ("failed",)
+    assert f"The database refused the outcome of job {job_id}: not on a Sunday" in caplog.text

@@ -7,11 +7,14 @@ from types import SimpleNamespace
 import pytest
 from django.utils import translation
 
+from django_pgqueue.compat import task_finished
 from django_pgqueue.execution import attempt
+from django_pgqueue.models import Job
 from django_pgqueue.worker import threads
 from django_pgqueue.worker.child.task_signals import OutcomeReporter
 from django_pgqueue.worker.threads import CallThread
-from tests.support.helpers import PATIENCE_SECONDS, wait_until
+from tests.support.admin_pages import make_job
+from tests.support.helpers import PATIENCE_SECONDS, receiving, wait_until
 
 
 def always():
@@ -121,3 +124,18 @@ def test_hung_receiver_stops_holding_back_claims(stuck, monkeypatch, caplog):
         "A task_finished receiver has been running for more than 0 s. It may be Django's own, which logs failed tasks "
         "and can send email. Until it returns, further signals may be dropped."
     ]
+
+
+@pytest.mark.django_db
+def test_a_recovered_job_is_signalled_only_while_it_is_a_dead_letter_of_a_known_backend():
+    unchanged, requeued, discarded = (make_job("failed", task_path="tests.support.app.tasks.add").pk for _ in range(3))
+    Job.objects.filter(pk=requeued).requeue()
+    Job.objects.filter(pk=discarded).discard()
+    signalled = []
+
+    with receiving(task_finished, lambda task_result, **kwargs: signalled.append(task_result.id)):
+        for job_id in (unchanged, requeued, discarded):
+            attempt.send_task_finished_for_dead_letter(job_id, "default")
+        attempt.send_task_finished_for_dead_letter(unchanged, "removed")
+
+    assert signalled == [str(unchanged)]

@@ -1,6 +1,7 @@
 """What happens to the jobs of a dead worker or a dead child process."""
 
 import logging
+import signal
 import time
 
 import psycopg
@@ -9,11 +10,12 @@ from django.db import transaction
 
 from django_pgqueue.core.outcomes import Claim
 from django_pgqueue.db import claim as claiming
-from django_pgqueue.db import scan
+from django_pgqueue.db import leases, scan
 from django_pgqueue.db.base import execute
 from django_pgqueue.db.connection import Session
 from django_pgqueue.models import Job, JobAttempt
 from django_pgqueue.worker.ipc.claim_table import ClaimState
+from django_pgqueue.worker.ipc.protocol import SendTaskFinished
 from django_pgqueue.worker.maintenance import recovery
 from django_pgqueue.worker.maintenance.heartbeat import Heartbeat
 from django_pgqueue.worker.maintenance.loop import MaintenanceThread
@@ -35,6 +37,7 @@ from tests.support.helpers import (
     worker_config,
 )
 from tests.support.maintenance import stepped_maintenance
+from tests.support.stand_ins import FakeChild
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -311,6 +314,42 @@ def test_segfault_exhausts_attempts_and_spares_prefetched_jobs(start_worker):
     assert attempts[0].worker != attempts[1].worker
     assert set(Job.objects.exclude(pk=poison).values_list("status", "attempts")) == {("done", 1)}
     assert worker.stop() == 0
+
+
+def test_a_dead_child_is_not_recovered_again_before_its_pause_ends(dead_children, clock, monkeypatch):
+    tries = []
+    monkeypatch.setattr(dead_children, "recover", lambda child: tries.append(child))  # never complete
+    dead_children.add(dead_child())
+
+    pause = dead_children.recover_next()
+    assert dead_children.recover_next() == pause
+    assert len(tries) == 1
+
+    clock.now += 2 * pause
+    dead_children.recover_next()
+    assert len(tries) == 2
+
+
+def test_an_exit_by_a_signal_without_a_name_is_described_by_its_number():
+    number = max(signal.Signals) + 1
+
+    assert recovery.describe_exit(-number) == f"signal {number}"
+
+
+def test_another_child_signals_the_dead_letters_if_the_first_does_not_take_the_command(session):
+    job_id = enqueue(max_attempts=1)
+    claim_one()
+    expire(job_id, 1)
+    unresponsive, other = FakeChild(), FakeChild()
+    unresponsive._send = lambda command: False
+    dead_letters = recovery.DeadLetters(lambda: [unresponsive, other])
+    with session.transaction() as connection:
+        dead_letters.add(leases.lock_expired(connection, 1))
+
+    dead_letters.send()
+    dead_letters.send()
+
+    assert other.commands == [SendTaskFinished([job_id])]
 
 
 def warm_up_prefetch():
