@@ -237,16 +237,8 @@ class JobActionsAdmin(ReadOnlyAdmin):
         self._check_action_permissions(request)
         return super().changeform_view(request, object_id, form_url, extra_context)
 
-    def render_change_form(
-        self,
-        request: HttpRequest,
-        context: dict[str, Any],
-        add: bool = False,
-        change: bool = False,
-        form_url: str = "",
-        obj: Any = None,
-    ) -> HttpResponse:
-        if obj is not None:
+    def render_change_form(self, request: HttpRequest, context: dict[str, Any], *args: Any, **kwargs: Any) -> Any:
+        if (obj := context["original"]) is not None:
             _remove_action_choices(context)
             context["action_buttons"] = [
                 Button(action, self._job_url(request, str(obj.pk), action.name), action in HAVE_FORMS)
@@ -255,7 +247,7 @@ class JobActionsAdmin(ReadOnlyAdmin):
             ]
             if self.offered_actions(request, [REQUEUE]):
                 context["requeue_dependencies_url"] = self._job_url(request, str(obj.pk), "requeue_dependencies")
-        return super().render_change_form(request, context, add, change, form_url, obj)
+        return super().render_change_form(request, context, *args, **kwargs)
 
     def offered_actions(self, request: HttpRequest, actions: Iterable[ActionLabels]) -> list[ActionLabels]:
         """Return those of *actions* that the user may apply and that a subclass has not removed."""

@@ -171,18 +171,10 @@ class JobAdmin(JobActionsAdmin, JobColumnsAdmin):
         """Without fieldsets, Django would show every field, unmasked."""
         return self.fieldsets
 
-    def render_change_form(
-        self,
-        request: HttpRequest,
-        context: dict[str, Any],
-        add: bool = False,
-        change: bool = False,
-        form_url: str = "",
-        obj: Any = None,
-    ) -> HttpResponse:
-        if obj is not None:
+    def render_change_form(self, request: HttpRequest, context: dict[str, Any], *args: Any, **kwargs: Any) -> Any:
+        if (obj := context["original"]) is not None:
             context.update(self._job_context(obj))
-        return super().render_change_form(request, context, add, change, form_url, obj)
+        return super().render_change_form(request, context, *args, **kwargs)
 
     def _job_context(self, job: Job) -> dict[str, Any]:
         call, now, list_url = call_of(job), timezone.now(), self.url("changelist")

@@ -186,16 +186,8 @@ class ScheduleAdmin(ReadOnlyAdmin):
     def changelist_view(self, request: HttpRequest, extra_context: dict[str, Any] | None = None) -> HttpResponse:
         return super().changelist_view(request, {"title": gettext("Schedules"), **(extra_context or {})})
 
-    def render_change_form(
-        self,
-        request: HttpRequest,
-        context: dict[str, Any],
-        add: bool = False,
-        change: bool = False,
-        form_url: str = "",
-        obj: Any = None,
-    ) -> HttpResponse:
-        if obj is not None:
+    def render_change_form(self, request: HttpRequest, context: dict[str, Any], *args: Any, **kwargs: Any) -> Any:
+        if (obj := context["original"]) is not None:
             inapplicable = {"switch_on"} if obj.is_enabled else {"switch_off"}
             context["action_buttons"] = [
                 {"label": action.button, "url": self._url(obj.pk, action.name)}
@@ -204,7 +196,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
             ]
             # After an invalid form, *obj* has values that were neither saved nor checked.
             context |= self._summary(self.get_object(request, str(obj.pk)) if context["errors"] else obj)
-        return super().render_change_form(request, context, add, change, form_url, obj)
+        return super().render_change_form(request, context, *args, **kwargs)
 
     def _summary(self, schedule: Any) -> dict[str, Any]:
         def label(field: str) -> str:

@@ -134,11 +134,7 @@ class ChildProcess:
         try:
             self._process, descriptors = (launcher or Launcher()).start(descriptors)
         except OSError:
-            os.close(self.status_pipe)
-            os.close(self._wake_pipe)
-            self._stats.close()
-            self._claim_table.close()
-            self.stack_file.close()
+            self._close_files()
             raise
         finally:
             os.close(status_pipe)
@@ -282,11 +278,14 @@ class ChildProcess:
             self._is_closed = True
             with suppress(OSError):
                 self._process.stdin.close()
-            os.close(self.status_pipe)
-            os.close(self._wake_pipe)
-            self._stats.close()
-            self._claim_table.close()
-            self.stack_file.close()
+            self._close_files()
+
+    def _close_files(self) -> None:
+        os.close(self.status_pipe)
+        os.close(self._wake_pipe)
+        self._stats.close()
+        self._claim_table.close()
+        self.stack_file.close()
 
     def _send_wakeup(self, message: bytes) -> None:
         with self._lock, suppress(BlockingIOError, BrokenPipeError):  # A full pipe already wakes the child.

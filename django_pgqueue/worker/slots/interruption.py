@@ -33,6 +33,8 @@ from functools import partial
 from types import FrameType
 from typing import Any
 
+import psycopg
+from django.db.backends.base.base import BaseDatabaseWrapper
 from psycopg.pq import TransactionStatus
 
 from django_pgqueue.core.errors import clear_frames, exception_chain, get_traceback
@@ -278,7 +280,7 @@ class AsyncCall:
             self.task.cancel()
 
 
-def _unlock(wrapper: Any) -> bool:
+def _unlock(wrapper: BaseDatabaseWrapper) -> bool:
     """
     Release the lock of an idle connection, for which a rollback would wait forever. Return whether it was left locked.
 
@@ -295,7 +297,7 @@ def _unlock(wrapper: Any) -> bool:
     return was_left_locked
 
 
-def _is_busy(raw: Any) -> bool:
+def _is_busy(raw: psycopg.Connection) -> bool:
     return bool(raw.pgconn.transaction_status == TransactionStatus.ACTIVE)
 
 

@@ -113,10 +113,10 @@ class _ForeignConnections:
     """The connections of a thread that isn't the worker's. Python deletes this object when that thread exits."""
 
     def __init__(self) -> None:
-        self._wrappers: WeakSet[Any] = WeakSet()
+        self._wrappers: WeakSet[BaseDatabaseWrapper] = WeakSet()
         self._pid = os.getpid()
 
-    def add(self, wrapper: Any, owner: Resources | None) -> None:
+    def add(self, wrapper: BaseDatabaseWrapper, owner: Resources | None) -> None:
         def ensure_connection() -> None:
             if owner is not None and _owner() not in (owner, None) and not wrapper.allow_thread_sharing:
                 _close_for_next_attempt(wrapper, owner)
@@ -124,7 +124,7 @@ class _ForeignConnections:
 
         self._wrappers.add(wrapper)
         if owner is not None:  # Otherwise the pool doesn't pass on the context, and attempts can't be told apart.
-            wrapper.ensure_connection = ensure_connection
+            wrapper.ensure_connection = ensure_connection  # type: ignore[method-assign]
 
     def __del__(self) -> None:
         for wrapper in self._wrappers if os.getpid() == self._pid else ():  # A fork deletes it too.
@@ -133,7 +133,7 @@ class _ForeignConnections:
                     wrapper.close()
 
 
-def _close_for_next_attempt(wrapper: Any, owner: Resources) -> None:
+def _close_for_next_attempt(wrapper: BaseDatabaseWrapper, owner: Resources) -> None:
     if not (wrapper.autocommit or owner.has_ended):  # The owner may yet commit.
         return
     del wrapper.ensure_connection
