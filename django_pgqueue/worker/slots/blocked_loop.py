@@ -31,6 +31,7 @@ class BlockDetector:
         self._checked_at = self._silent_for = self._blocked_for = 0.0
         self._task: asyncio.Task[object] | None = None
         self._warn_at: dict[str, float] = {}
+        self.cause = ""  # What blocked the loop at the last check.
 
     def check(self) -> float:
         """Call this about once a second. Return for how many seconds a lasting block has delayed other jobs, or 0."""
@@ -59,14 +60,15 @@ class BlockDetector:
 
     def _warn(self, job: InFlightJob | None) -> None:
         place = _blocking_line(self._event_loop.thread_id or 0)
+        subject = "a middleware or a background task" if job is None else f"job {job.row.id} ({job.row.task_path})"
+        self.cause = f"{subject} at {place}"
         if clock.now() >= self._warn_at.get(place, 0.0):
             self._warn_at[place] = clock.now() + WARNING_INTERVAL_SECONDS
             logger.warning(
                 "The event loop has been blocked for %.0f s, which stalls all async tasks of this process. It is "
-                "running %s at %s. Make blocking calls with asyncio.to_thread().",
+                "running %s. Make blocking calls with asyncio.to_thread().",
                 self._silent_for,
-                "a middleware or a background task" if job is None else f"job {job.row.id} ({job.row.task_path})",
-                place,
+                self.cause,
             )
 
 

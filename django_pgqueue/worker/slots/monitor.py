@@ -45,7 +45,7 @@ class SlotMonitor:
         seconds = self._blocks.check()
         self._slots.claim_table.set_vitals(blocked_since=seconds and clock.now() - seconds)
         if seconds:
-            self._replace(f"its event loop has been blocked for {seconds:.0f} s")
+            self._replace(f"its event loop has been blocked for {seconds:.0f} s by {self._blocks.cause}")
             self._slots.event_loop.withdraw_waiting()
 
     def _replace(self, reason: str) -> None:
