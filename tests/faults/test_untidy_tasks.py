@@ -174,11 +174,12 @@ def test_a_shutdown_leaves_nothing_running(start_worker, trial, slots):
 
 
 def test_a_lasting_block_is_a_problem_and_other_jobs_move_to_a_new_child(start_worker, tmp_path):
-    start_worker(**OFTEN)
+    worker = start_worker(**OFTEN)
     blocking = parts.block_the_loop.enqueue(str(path := tmp_path / "blocked"))
     wait_until(path.exists)
 
     wait_for_status(parts.tidy_async.enqueue("to_thread", "moved").id, "done")
+    worker.wait_for_log(rf"claims no more jobs, because .* by job {blocking.id} .* in block_the_loop")
 
     wait_until(lambda: "blocked_event_loop" in [each.kind for each in find_problems()])
     path.unlink()
@@ -204,3 +205,46 @@ def test_the_program_of_a_task_that_cannot_be_interrupted_ends_with_the_child(st
     wait_for_status(result.id, "done")
 
     assert Job.objects.get().return_value is None
+
+
+# ---- threads that aren't the worker's
+
+
+def test_programs_and_queries_in_a_task_s_own_threads_end_before_its_retry(start_worker, tmp_path, slots):
+    cases = [
+        ("map", "program"),
+        ("map", "query"),
+        ("shutdown", "program"),
+        ("as_completed", "pipe"),
+        ("join", "system"),
+    ]
+    results = [parts.wait_in_own_threads.enqueue(*each, str(tmp_path / " ".join(each))) for each in cases]
+    start_worker("--concurrency", str(slots), "--grace", "1", BACKOFF="0")
+
+    for result in results:
+        wait_for_status(result.id, "done")
+
+    assert not list(Job.objects.filter(return_value="overlap").values_list("args"))
+
+
+def test_calls_and_programs_of_anyio_end_before_the_retry(start_worker, tmp_path):
+    waits = ["compute", "program", "late query", "run_process"]
+    results = [parts.wait_with_anyio.enqueue(wait, str(tmp_path / wait)) for wait in waits]
+    start_worker("--grace", "2", BACKOFF="0")
+
+    for result in results:
+        wait_for_status(result.id, "done")
+
+    assert not list(Job.objects.filter(return_value="overlap").values_list("args"))
+
+
+def test_a_timeout_spares_another_job_s_program_in_the_same_pool(start_worker, tmp_path):
+    hung, other = parts.hang_in_the_shared_pool.enqueue(), parts.run_in_the_shared_pool.enqueue(str(tmp_path / "runs"))
+    start_worker()
+    wait_until((tmp_path / "runs").exists)
+
+    wait_for_status(hung.id, "failed")
+    (tmp_path / "runs").unlink()
+
+    wait_for_status(other.id, "done")
+    assert Job.objects.get(pk=other.id).return_value == 0

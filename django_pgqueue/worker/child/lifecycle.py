@@ -319,12 +319,12 @@ class Child:
     def _shut_down(self) -> int:
         self._stats_sender.send()
         self._interrupter.stop()
-        for job in self._slots.running():
-            if job.resources is not None:
-                job.resources.kill_programs()
-        if not self.loop.jobs.claims:  # otherwise a task has outlasted the grace period
+        has_unfinished = bool(self.loop.jobs.claims)  # a task has outlasted the grace period
+        if not has_unfinished:
             self._slots.stop()
         self._reporter.stop(self._may_wait)
+        if has_unfinished or self._is_suspect:  # as late as possible, because their threads are still running
+            self._slots.abandon()
         self._session.close()
         self._watchdog.stop()
         needs_replacement = self.loop.is_retiring or self._deadlock.is_deadlocked

@@ -235,11 +235,12 @@ _REPLACEMENT = ctypes.py_object(_Replacement)
 class AsyncCall:
     """An interruptible call of an async task. Await `run` once, in the loop that *call_soon* reaches."""
 
-    __slots__ = ("_call_soon", "_sent", "reason", "task")
+    __slots__ = ("_call_soon", "_sent", "reason", "task", "thread")
 
     def __init__(self, call_soon: Callable[..., object]) -> None:
         self.reason: type[Interruption] | None = None  # Set by the first interruption.
         self.task: asyncio.Task[Any] | None = None  # While it is in user code.
+        self.thread: threading.Thread | None = None  # The loop's.
         self._call_soon = call_soon
         self._sent = 0
 
@@ -249,7 +250,7 @@ class AsyncCall:
 
     async def run(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
         """Await *coroutine*. If `interrupt` cancels it, raise the interruption instead of ``CancelledError``."""
-        self.task = asyncio.current_task()
+        self.task, self.thread = asyncio.current_task(), threading.current_thread()
         try:
             return await coroutine
         except asyncio.CancelledError as cancelled:

@@ -12,7 +12,7 @@ share may have started them. They keep their owner too, so their connections cou
 import asyncio
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass
 from functools import partial
@@ -28,6 +28,7 @@ from django_pgqueue.execution import session_pool, startup
 from django_pgqueue.execution.connection_limit import Permit
 from django_pgqueue.execution.connections import check_no_open_transactions, reset_connections
 
+from .foreign_calls import ForeignCall, find_calls
 from .interruption import REPEAT_SECONDS, AsyncCall, SyncCall, cancel_statements
 from .programs import Programs
 from .sync_calls import LeftoverCalls, SyncCalls, Threads
@@ -63,7 +64,7 @@ class Resources:
     _interruption: tuple[SyncCall | AsyncCall, type[Interruption], float] | None = None  # The last, with its time.
     _programs: Programs | None = None
     _leftover_calls: LeftoverCalls | None = None
-    _own_loop_calls: Sequence[_Call] = ()  # ``asyncio.run()`` waits for these itself.
+    _foreign_calls: Sequence[ForeignCall] = ()  # Known only after an interruption.
     _tasks: WeakSet[asyncio.Task[Any]] | None = None
 
     def __init__(self, threads: Threads) -> None:
@@ -144,7 +145,8 @@ class Resources:
         if isinstance(code, SyncCall) and was_in_user_code:
             programs.note_started_by(code.thread)
             programs.add_awaited_by(code.thread)
-            self._own_loop_calls = [_Call(thread, stop_at=0.0) for thread in _executor_threads(code)]
+        if was_in_user_code:
+            self._foreign_calls = [*self._foreign_calls, *find_calls(self, code)]
         code.interrupt(reason)
         self._mark(calls)
         if was_in_user_code:
@@ -171,21 +173,31 @@ class Resources:
 
     def _stop_calls(self, programs: Programs, retry_seconds: float) -> None:
         """A call that has been stopped gets as much time for its cleanup as a task does."""
-        for call in (*self._calls.copy().values(), *self._own_loop_calls):
+        for call in self._all_calls():
             if call.stop_at <= clock.now() and (thread := call.thread) is not None:
                 is_stopped = self._cancel_statements({thread}.__contains__) or programs.add_awaited_by(thread)
                 call.stop_at = clock.now() + (REPEAT_SECONDS if is_stopped else retry_seconds)
         programs.end()
+
+    def _all_calls(self) -> list[_Call | ForeignCall]:
+        return [*self._calls.copy().values(), *self._foreign_calls]
 
     def _cancel_statements(self, is_in: Callable[[threading.Thread], bool]) -> bool:
         return cancel_statements((each, raw) for each, (raw, thread) in self._connections.items() if is_in(thread))
 
     def kill_programs(self) -> None:
         """Kill the programs of an interrupted attempt that has not stopped, because the child is exiting."""
-        if self._programs is not None:
-            if (code := self.code) is not None and code.is_in_user_code:  # It may wait for them in ``select()``.
-                self._programs.add_noted()
-            self._programs.end(at_once=True)
+        if self._programs is None:
+            return
+        calls = self._all_calls()
+        if (code := self.code) is not None and code.is_in_user_code:
+            calls += [_Call(code.thread), *find_calls(self, code)]
+        for thread in {each.thread for each in calls}:
+            if thread is not None:
+                self._programs.note_started_by(thread)  # It may wait for them in ``select()`` or in an event loop.
+                self._programs.add_awaited_by(thread)
+        self._programs.add_noted()
+        self._programs.end(at_once=True)
 
     # ---- giving up
 
@@ -199,7 +211,8 @@ class Resources:
         """Whether the task was interrupted, and its calls or programs are still running."""
         if self._interruption is None or self._programs is None or self._interruption[0].reason is None:
             return False
-        return bool(self._programs or self._calls)
+        in_pools = [each for each in self._foreign_calls if each.work is not None]  # Other threads may never exit.
+        return bool(self._programs or self._calls) or any(each.thread for each in in_pools)
 
     def end(self, *, has_thread: bool, is_thread_clean: bool) -> None:
         """Give up everything. This needs the attempt's thread if it has one, and any thread if it `must_wait`."""
@@ -212,7 +225,7 @@ class Resources:
                 time.sleep(POLL_SECONDS / 4)
         with self._lock:
             calls, self.sync_calls, self.code = self.sync_calls, None, None
-            self._is_over, self._connections = True, {}
+            self._is_over, self._connections, self._foreign_calls = True, {}, ()
             self.has_leftovers = bool(self._calls or (self._tasks and not all(each.done() for each in self._tasks)))
         if calls is not None:
             calls.close(wait=not self._calls)
@@ -223,12 +236,6 @@ class Resources:
             startup.close_caches()
         elif has_thread:  # The leftovers keep the attempt's cache clients.
             startup.Environment.renew_in_thread()
-
-
-def _executor_threads(code: SyncCall) -> Iterator[threading.Thread]:
-    """Yield the threads in which a task's own event loop runs ``to_thread()``. asyncio has no public API for this."""
-    for loop in code.loops():
-        yield from getattr(getattr(loop, "_default_executor", None), "_threads", set()).copy()
 
 
 def _unless(error: BaseException | None, function: Callable[[], Any]) -> Any:

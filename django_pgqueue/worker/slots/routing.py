@@ -15,7 +15,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any
-from weakref import WeakSet
+from weakref import WeakSet, WeakValueDictionary
 
 from asgiref.sync import SyncToAsync, ThreadSensitiveContext
 from django.db.backends.base.base import BaseDatabaseWrapper
@@ -24,6 +24,7 @@ from django.db.backends.signals import connection_created
 from django_pgqueue.exceptions import TransactionLeftOpen
 from django_pgqueue.execution.connection_limit import borrower
 
+from .interruption import cancel_statements
 from .parallel_calls import call_isolated
 from .resources import Resources
 from .sync_calls import LeftoverCalls, Threads
@@ -44,6 +45,7 @@ class Router:
         self.context = ThreadSensitiveContext()
         self._threads = threads
         self._ownerless = threading.local()
+        self._wrappers: WeakValueDictionary[int, BaseDatabaseWrapper] = WeakValueDictionary()
 
     @contextmanager
     def installed(self) -> Iterator[None]:
@@ -75,9 +77,15 @@ class Router:
             self._ownerless.calls = LeftoverCalls(self._threads, releases=False)
         return self._ownerless.calls.submit(partial(function, *args))
 
+    def cancel_statements(self) -> None:
+        """Cancel the running statements of all threads, whoever owns them."""
+        wrappers = [each() for each in self._wrappers.valuerefs()]
+        cancel_statements((each, each.connection) for each in wrappers if each is not None)
+
     def _add_connection(self, connection: BaseDatabaseWrapper, **kwargs: Any) -> None:
         if connection.vendor != "postgresql":
             return
+        self._wrappers[id(connection)] = connection
         if (owner := _owner()) is not None:
             owner.add_connection(connection)
         thread = threading.current_thread()

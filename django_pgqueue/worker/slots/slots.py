@@ -186,6 +186,13 @@ class Slots:
             if job.resources is not None:
                 job.resources.stop_by = at
 
+    def abandon(self) -> None:
+        """End the programs and statements of interrupted tasks. They would outlive the process, which is exiting."""
+        for job in self.running():
+            if job.resources is not None:
+                job.resources.kill_programs()
+        self._router.cancel_statements()
+
     def stop(self) -> None:
         """Stop the threads. All jobs must have finished."""
         if self.uses_main_thread:

@@ -11,12 +11,14 @@ import gc
 import os
 import select
 import subprocess
+import threading
 import time
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, as_completed
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 
+import anyio
 from asgiref.sync import async_to_sync, sync_to_async
 from django.db import connection, transaction
 from django.utils import translation
@@ -330,3 +332,57 @@ def select_on_a_program(path):
         return "overlap" if is_waiting(path) else None
     with locked(path) as file, subprocess.Popen("sleep 600; true", shell=True, stderr=file, stdout=-1) as program:
         select.select([program.stdout], [], [])
+
+
+def map_in_a_pool(function):
+    with ThreadPoolExecutor(2) as pool:
+        list(pool.map(lambda _: function(), range(2)))
+
+
+def leave_a_pool(function):
+    with ThreadPoolExecutor(2) as pool:
+        pool.submit(function)
+        pool.submit(function)
+
+
+def join_a_thread(function):
+    (thread := threading.Thread(target=function)).start()
+    thread.join()
+
+
+OWN_THREADS = {
+    "map": map_in_a_pool,
+    "shutdown": leave_a_pool,
+    "as_completed": lambda function: list(as_completed([shared_pool.submit(function) for _ in range(2)])),
+    "join": join_a_thread,
+}
+
+
+@task(timeout=0.5, max_attempts=2)
+def wait_in_own_threads(route, wait, path):
+    if is_retry(path):
+        return "overlap" if is_waiting(path) else None
+    while True:
+        OWN_THREADS[route](partial(WAITS[wait], path))
+
+
+@task(timeout=0.5, max_attempts=2)
+async def wait_with_anyio(wait, path):
+    if is_retry(path):
+        return "overlap" if await sync_to_async(is_waiting)(path) else None
+    if wait != "run_process":
+        return await anyio.to_thread.run_sync(WAITS[wait], path)
+    with locked(path) as file:
+        await anyio.run_process("sleep 600; true", stdin=file)
+
+
+@task(max_attempts=1)
+def run_in_the_shared_pool(path):
+    return shared_pool.submit(
+        subprocess.call, f"touch '{path}'; while [ -e '{path}' ]; do sleep 0.05; done", shell=True
+    ).result()
+
+
+@task(timeout=0.5, max_attempts=1)
+def hang_in_the_shared_pool():
+    shared_pool.submit(subprocess.call, ["sleep", "600"]).result()
