@@ -7,6 +7,7 @@ its cursor, and one that is inside ``transaction.atomic()`` rolls back.
 
 import os
 import socket
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import cache, wraps
@@ -77,3 +78,22 @@ def guard_atomic_blocks() -> None:
             original(block, error_class, *details)
 
     transaction.Atomic.__exit__ = exit_block  # type: ignore[method-assign]
+
+
+@cache
+def guard_cursors() -> None:
+    """
+    Don't let a finalized generator wait for another thread's query in order to close its cursor.
+
+    That could block any thread, even the one that must interrupt the query. Resetting the session closes the cursor.
+    """
+    original: Callable[..., None] = psycopg.ServerCursor.close
+
+    @wraps(original)
+    def close_cursor(cursor: psycopg.ServerCursor[Any]) -> None:
+        if isinstance(sys.exception(), GeneratorExit) and cursor.connection.lock.locked():
+            psycopg.Cursor.close(cursor)
+        else:
+            original(cursor)
+
+    psycopg.ServerCursor.close = close_cursor  # type: ignore[method-assign,assignment]

@@ -84,6 +84,7 @@ def install(max_connections: int | None = None, *, reuse: bool = True) -> None:
         DatabaseWrapper.Database = _Driver(DatabaseWrapper.Database, reuse)  # type: ignore[assignment]
         DatabaseWrapper._close = _close_and_release  # type: ignore[attr-defined]
         finalizers.guard_atomic_blocks()
+        finalizers.guard_cursors()
         if not reuse:
             for warning in warnings_without_reuse():
                 logger.warning("%s %s", warning.msg, warning.hint)

@@ -170,6 +170,19 @@ def test_a_shutdown_leaves_nothing_running(start_worker, trial, slots):
         assert start_worker("--burst", BACKOFF="0").wait() == 0
 
 
+def test_collecting_another_job_s_cursor_does_not_wait_for_its_query(start_worker, tmp_path):
+    """The collector may as well run in the thread that is to interrupt the query."""
+    Mark.objects.bulk_create(Mark(note="row") for _ in range(5))
+    busy = parts.query_beside_a_cursor.enqueue(str(path := tmp_path / "query"))
+    start_worker()
+    wait_until(lambda: parts.is_waiting(path))
+
+    wait_for_status(parts.collect_garbage.enqueue().id, "done")
+
+    Job.objects.filter(pk=busy.id).cancel()
+    wait_until(lambda: not parts.is_waiting(path))
+
+
 # ---- what only a new child can cure
 
 

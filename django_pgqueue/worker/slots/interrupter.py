@@ -18,6 +18,7 @@ from .job import InFlightJob
 from .resources import POLL_SECONDS
 
 STARTUP_POLL_SECONDS = 0.1  # The polling interval for a job to interrupt whose task has not been called yet.
+STOP_SECONDS = 1.0  # If the thread is blocked, the child must still end its programs before it is killed.
 
 
 class Interrupter(RestartingThread):
@@ -53,7 +54,7 @@ class Interrupter(RestartingThread):
         """Stop interrupting tasks and join the thread."""
         self._is_stopping = True
         self._has_changed.set()
-        self.join()
+        self.join(STOP_SECONDS)
 
     def work(self) -> None:
         self.wake()  # After a restart, the last check may be incomplete.

@@ -386,3 +386,15 @@ def run_in_the_shared_pool(path):
 @task(timeout=0.5, max_attempts=1)
 def hang_in_the_shared_pool():
     shared_pool.submit(subprocess.call, ["sleep", "600"]).result()
+
+
+@task(timeout=600)
+def query_beside_a_cursor(path):
+    gc.disable()
+    leave_a_cursor()
+    wait_for_a_query(path)
+
+
+@task(max_attempts=1)
+def collect_garbage():
+    gc.collect()
