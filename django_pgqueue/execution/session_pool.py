@@ -165,7 +165,7 @@ def release(wrapper: BaseDatabaseWrapper) -> None:
         _limit.release(permit)
 
 
-def never_reuse(connection: BaseDatabaseWrapper) -> None:
+def never_reuse(connection: psycopg.Connection[Any]) -> None:
     """
     Prevent the session of *connection* from returning to the pool. Safe to call from any thread.
 

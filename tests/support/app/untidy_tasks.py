@@ -83,7 +83,7 @@ ASYNC_ROUTES = {
     "nested loop": in_a_nested_loop,
     "shared pool": lambda function: sync_to_async(function, thread_sensitive=False, executor=shared_pool)(),
 }
-FOREIGN_ROUTES = {"own pool", "loop in own pool", "shared pool"}  # Interruptions don't follow these.
+FOREIGN_ROUTES = {"own pool", "loop in own pool", "shared pool"}  # Interruptions don't reach every wait on these.
 
 
 # ---- messes
