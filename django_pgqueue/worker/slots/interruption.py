@@ -45,6 +45,7 @@ from django_pgqueue.execution.current import call_and_finalize
 from django_pgqueue.execution.query_cancel import cancel_statement
 
 from . import main_thread
+from .with_locks import releasing_lock
 
 logger = logging.getLogger("django_pgqueue")
 
@@ -198,7 +199,7 @@ class SyncCall:
 
     def _send(self, exception_class: type[BaseException]) -> None:
         self._sent += 1
-        _raise_in_thread(ctypes.c_ulong(self._thread), ctypes.py_object(exception_class))
+        _raise_in_thread(ctypes.c_ulong(self._thread), ctypes.py_object(releasing_lock(exception_class)))
         main_thread.wake(self._thread)
         for loop in self.loops():  # An idle event loop runs no Python code either.
             with suppress(RuntimeError):  # It has just been closed.
@@ -285,7 +286,7 @@ def _unlock(wrapper: BaseDatabaseWrapper) -> bool:
     """
     Release the lock of an idle connection, for which a rollback would wait forever. Return whether it was left locked.
 
-    Python 3.14 can deliver an exception between acquiring a lock and entering its ``with`` block.
+    This happens on the main thread, which `with_locks` doesn't cover.
     """
     raw = wrapper.connection
     if raw is None or wrapper.vendor != "postgresql" or _is_busy(raw):

@@ -5,6 +5,7 @@ import cProfile
 import threading
 import time
 from collections import Counter
+from functools import partial
 from queue import SimpleQueue
 from types import SimpleNamespace
 from unittest import mock
@@ -26,7 +27,7 @@ from tests.support.helpers import (
     wait_until,
 )
 from tests.support.proxy import Proxy
-from tests.support.slots import spin_until
+from tests.support.slots import spin, spin_until
 
 pytestmark = [
     pytest.mark.django_db(transaction=True),
@@ -141,6 +142,74 @@ def test_swallowed_interruption_is_repeated_once():
 
     assert running.result() == "done all the same"
     assert seen == [TaskTimeout] * MAX_SENDS, "the reason is the first"
+
+
+def test_no_interruption_leaves_the_lock_of_a_with_block_held(switching_often):
+    """Django takes such a lock in every query, and needs it again to roll back or to close the connection."""
+    for _ in range(100):
+        lock, is_inside = threading.Lock(), threading.Event()
+
+        def lock_repeatedly(lock=lock, is_inside=is_inside):
+            is_inside.set()
+            while True:
+                with lock:
+                    pass
+
+        running = Running(lock_repeatedly)
+        is_inside.wait()
+        running.code.interrupt(TaskTimeout)
+
+        assert type(running.result()) is TaskTimeout
+        assert not lock.locked()
+
+
+SHARED = SimpleNamespace(locks=SimpleNamespace(plain=threading.Lock(), reentrant=threading.RLock()))
+
+
+def enter_local(lock):
+    with lock:
+        spin()
+
+
+def enter_attribute(lock):
+    with SHARED.locks.plain:
+        spin()
+
+
+def enter_reentrant(lock):
+    with SHARED.locks.reentrant:
+        spin()
+
+
+def interrupt_while_waiting(function, lock):
+    with lock:
+        running = Running(partial(function, lock))
+        wait_until(lambda: next(iter(running.code.frames()))[0].f_code is function.__code__)
+        running.code.interrupt(TaskTimeout)
+    assert type(running.result()) is TaskTimeout
+
+
+@pytest.mark.parametrize(
+    ("function", "lock"),
+    [(enter_local, threading.Lock()), (enter_attribute, SHARED.locks.plain), (enter_reentrant, SHARED.locks.reentrant)],
+    ids=["local", "attribute", "reentrant"],
+)
+def test_task_that_is_interrupted_while_it_waits_for_a_shared_lock_leaves_it_free(function, lock):
+    interrupt_while_waiting(function, lock)
+
+    assert lock.acquire(blocking=False)
+    lock.release()
+
+
+def test_interruption_releases_no_lock_of_another_thread():
+    def enter_either(lock):
+        with lock if lock else other:
+            spin()
+
+    with (other := threading.Lock()):
+        interrupt_while_waiting(enter_either, threading.Lock())
+
+        assert other.locked()
 
 
 def test_repeated_interruption_ends_a_rollback_that_waits_for_its_own_connection():

@@ -51,7 +51,12 @@ def read_socket():
         ours.recv(1)
 
 
-@pytest.mark.parametrize("block", [sleep, read_socket, threading.Event().wait], ids=["sleep", "socket", "lock"])
+def enter_held_lock():
+    with (lock := threading.Lock()), lock:
+        pass
+
+
+@pytest.mark.parametrize("block", [sleep, read_socket, threading.Event().wait, enter_held_lock])
 def test_a_timeout_ends_a_blocking_call_and_the_slot_starts_no_other_job(run_here, block):
     job, following = run_here(lambda: (run_here.time_out_soon(), block()), list)
 
