@@ -93,6 +93,7 @@ class Goal(NamedTuple):
 # Ratios, by workload and what it is compared with. Those with "≤" are inverted, so that higher is always better.
 SUMMARY = {
     ("10,000 HTTP requests at once", "plain loop"): Goal("waiting", ("default", "over_loop"), None, "≥", None),
+    ("1,000 traced downloads at once", "plain loop"): Goal("waiting", ("realistic", "over_loop"), None, "≥", None),
     ("1,000 waiting ORM tasks", "plain loop"): Goal("io", ("shared", "over_loop"), None, "≥", None),
     ("1,000 waiting ORM tasks", "Celery"): Goal(
         "io", ("shared", "jobs_per_s"), (CELERY, "threads", "jobs_per_s"), "≥", None
