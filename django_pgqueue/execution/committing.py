@@ -24,6 +24,8 @@ ALONE_SQL = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; SET LOCAL lock_time
 # True while a second connection is opened for one short transaction, which may use the connection limit's reserve.
 is_brief_connection: ContextVar[bool] = ContextVar("django_pgqueue_is_brief", default=False)
 
+_ON_SECOND_CONNECTION = "_pgqueue_on_second_connection"  # An attribute of errors.
+
 
 @contextmanager
 def committing(alias: str, *, reconnect: bool = False) -> Iterator[BaseDatabaseWrapper]:
@@ -38,19 +40,16 @@ def committing(alias: str, *, reconnect: bool = False) -> Iterator[BaseDatabaseW
     if is_in_test(connection):
         yield connection
         return
-    session = connection if not reconnect and _is_free(connection) else _second_connection(connection)
-    try:
-        run_unwrapped(session, BEGIN_WITH_SETTINGS_SQL)
-        yield session
-        run_unwrapped(session, "COMMIT")
-    except BaseException:
-        if session.connection is not None:
-            with suppress(*ERRORS):
-                run_unwrapped(session, "ROLLBACK")
-        raise
-    finally:
-        if session is not connection:
-            session.close()
+    with _free_connection(connection, reconnect=reconnect) as session:
+        try:
+            run_unwrapped(session, BEGIN_WITH_SETTINGS_SQL)
+            yield session
+            run_unwrapped(session, "COMMIT")
+        except BaseException:
+            if session.connection is not None:
+                with suppress(*ERRORS):
+                    run_unwrapped(session, "ROLLBACK")
+            raise
 
 
 def commit_alone(alias: str, sql: str, parameters: dict[str, Any]) -> list[tuple]:
@@ -63,12 +62,28 @@ def commit_alone(alias: str, sql: str, parameters: dict[str, Any]) -> list[tuple
     require_postgresql(connection)
     if is_in_test(connection):
         return fetch(connection, sql, parameters)
-    session = connection if _is_free(connection) else _second_connection(connection)
-    try:
+    with _free_connection(connection) as session:
         return run_unwrapped(session, ALONE_SQL + sql, parameters)[-1]
+
+
+def is_from_second_connection(error: BaseException) -> bool:
+    """Return whether *error* occurred on a second connection, which may have reached another server than the first."""
+    return hasattr(error, _ON_SECOND_CONNECTION)
+
+
+@contextmanager
+def _free_connection(connection: BaseDatabaseWrapper, *, reconnect: bool = False) -> Iterator[BaseDatabaseWrapper]:
+    if not reconnect and _is_free(connection):
+        yield connection
+        return
+    second = _second_connection(connection)
+    try:
+        yield second
+    except ERRORS as error:
+        setattr(error, _ON_SECOND_CONNECTION, True)
+        raise
     finally:
-        if session is not connection:
-            session.close()
+        second.close()
 
 
 def _is_free(connection: BaseDatabaseWrapper) -> bool:

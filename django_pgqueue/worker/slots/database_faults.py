@@ -20,6 +20,7 @@ from django_pgqueue.db.base import is_read_only
 from django_pgqueue.exceptions import Cancel, Fail, Interruption
 from django_pgqueue.execution import session_pool
 from django_pgqueue.execution.attempt import FinishedAttempt
+from django_pgqueue.execution.committing import is_from_second_connection
 from django_pgqueue.execution.connection_limit import NoConnection
 from django_pgqueue.execution.connections import is_on_read_only_server
 
@@ -117,8 +118,10 @@ def _describe_fault(error: BaseException, database: str, started_at: float) -> s
             return f"{LOGIN_MESSAGE}: {' '.join(str(link).split())}"
         if is_read_only(link):
             # A write to a replica, or in a read-only transaction, is the task's own error.
-            was_demoted = session_pool.has_reconnected_since(started_at) or is_on_read_only_server(
-                {database, DEFAULT_DB_ALIAS}
+            was_demoted = (
+                is_from_second_connection(link)
+                or session_pool.has_reconnected_since(started_at)
+                or is_on_read_only_server({database, DEFAULT_DB_ALIAS})
             )
             session_pool.expire_all()
             return READ_ONLY_MESSAGE if was_demoted else None
