@@ -5,8 +5,8 @@ import logging
 import os
 import socket
 import threading
-from collections.abc import Callable
-from contextlib import closing, suppress
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager, suppress
 from functools import cache
 from importlib import import_module
 from typing import Any
@@ -28,6 +28,8 @@ SELECT pg_terminate_backend(pid)
    AND pg_backend_pid() = {own_process_id}
 """
 
+_delays: dict[int, threading.Lock] = {}  # By thread. Each is held until `delaying_cancellation_error` ends.
+
 
 def cancel_statement(wrapper: BaseDatabaseWrapper, raw: psycopg.Connection) -> bool:
     """
@@ -40,6 +42,31 @@ def cancel_statement(wrapper: BaseDatabaseWrapper, raw: psycopg.Connection) -> b
             _cancel(wrapper, raw)
             return True
     return False
+
+
+@contextmanager
+def delaying_cancellation_error(thread: int) -> Iterator[None]:
+    """Make *thread* wait for the end of the block before it raises the error of a cancelled statement."""
+    _wrap_cancellation_error()
+    with (delay := threading.Lock()):
+        _delays[thread] = delay
+        try:
+            yield
+        finally:
+            _delays.pop(thread, None)
+
+
+@cache
+def _wrap_cancellation_error() -> None:
+    """The statement is already running, so the error's constructor is the only place left for a hook."""
+    original = psycopg.errors.QueryCanceled.__init__
+
+    def wait_and_create(*args: Any, **kwargs: Any) -> None:
+        if (delay := _delays.pop(threading.get_ident(), None)) is not None:
+            delay.acquire()  # Not an event, whose own lock an interruption could leave held.
+        original(*args, **kwargs)
+
+    psycopg.errors.QueryCanceled.__init__ = wait_and_create  # type: ignore[method-assign]
 
 
 def _cancel(wrapper: BaseDatabaseWrapper, raw: psycopg.Connection) -> None:

@@ -9,7 +9,7 @@ four rules:
 - When the task ends, its thread takes the lock, clears the flag, and discards any exception that is still pending.
 - At most MAX_SENDS exceptions are sent, and the code that leaves user code has a handler for each.
 - The task's running statement is cancelled first, because a thread that is waiting for the server receives no
-  exceptions.
+  exceptions. The error of that statement is held back until the exception has been sent, so the task never handles it.
 
 A blocking call such as ``time.sleep()`` delays the exception, except on the main thread; see `main_thread`.
 
@@ -42,7 +42,7 @@ from django_pgqueue.exceptions import Interruption
 from django_pgqueue.execution import session_pool
 from django_pgqueue.execution.connections import thread_wrappers
 from django_pgqueue.execution.current import call_and_finalize
-from django_pgqueue.execution.query_cancel import cancel_statement
+from django_pgqueue.execution.query_cancel import cancel_statement, delaying_cancellation_error
 
 from . import main_thread
 from .with_locks import releasing_lock
@@ -177,10 +177,11 @@ class SyncCall:
             if not self._in_user_code or self._sent >= MAX_SENDS:
                 return
             self.reason = self.reason or reason
-        self.cancel_statements()
-        with self._lock:
-            if self._in_user_code and self._sent < MAX_SENDS:
-                self._send(self.reason)
+        with delaying_cancellation_error(self._thread):
+            self.cancel_statements()
+            with self._lock:
+                if self._in_user_code and self._sent < MAX_SENDS:
+                    self._send(self.reason)
 
     def raise_softly(self, exception_class: type[BaseException]) -> bool:
         """

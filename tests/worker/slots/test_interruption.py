@@ -291,9 +291,33 @@ def test_running_statement_is_cancelled(libpq):
     wait_for_sleeper()
     running.code.interrupt(TaskTimeout)
 
-    ended = running.result()
-    assert isinstance(ended, TaskTimeout | OperationalError)
+    assert type(running.result()) is TaskTimeout
     wait_until(lambda: count_sleepers() == 0)
+
+
+def test_task_never_handles_the_error_of_its_cancelled_statement(monkeypatch):
+    """Celery would report that error and call the errbacks, and an interruption during cleanup would cut it short."""
+    cancel, seen = SyncCall.cancel_statements, []
+
+    def cancel_and_fall_behind(code):
+        cancel(code)
+        wait_until(lambda: seen or any(frame.f_code.co_name == "wait_and_create" for frame, _ in code.frames()))
+
+    def handle_errors():
+        try:
+            with transaction.atomic():
+                here("SELECT pg_sleep(600)")
+        except OperationalError:
+            seen.append("error")
+        finally:
+            seen.append(here("SELECT 'cleanup'")[0][0])
+
+    monkeypatch.setattr(SyncCall, "cancel_statements", cancel_and_fall_behind)
+    running = Running(handle_errors)
+    wait_for_sleeper()
+    running.code.interrupt(TaskTimeout)
+
+    assert (type(running.result()), seen) == (TaskTimeout, ["cleanup"])
 
 
 @pytest.mark.system
