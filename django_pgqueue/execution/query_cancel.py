@@ -46,7 +46,11 @@ def cancel_statement(wrapper: BaseDatabaseWrapper, raw: psycopg.Connection) -> b
 
 @contextmanager
 def delaying_cancellation_error(thread: int) -> Iterator[None]:
-    """Make *thread* wait for the end of the block before it raises the error of a cancelled statement."""
+    """
+    Make *thread* wait for the end of the block before it raises the error of a cancelled statement.
+
+    PostgreSQL may signal a session twice for one cancel request, so the next statement isn't safe until that has ended.
+    """
     _wrap_cancellation_error()
     with (delay := threading.Lock()):
         _delays[thread] = delay

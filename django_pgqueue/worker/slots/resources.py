@@ -27,6 +27,7 @@ from django_pgqueue.exceptions import Interruption
 from django_pgqueue.execution import session_pool, startup
 from django_pgqueue.execution.connection_limit import Permit
 from django_pgqueue.execution.connections import check_no_open_transactions, reset_connections
+from django_pgqueue.execution.query_cancel import delaying_cancellation_error
 
 from .foreign_calls import ForeignCall, find_calls
 from .interruption import REPEAT_SECONDS, AsyncCall, SyncCall, cancel_statements
@@ -183,7 +184,12 @@ class Resources:
         return [*self._calls.copy().values(), *self._foreign_calls]
 
     def _cancel_statements(self, is_in: Callable[[threading.Thread], bool]) -> bool:
-        return cancel_statements((each, raw) for each, (raw, thread) in self._connections.items() if is_in(thread))
+        was_running = False
+        for wrapper, (raw, thread) in self._connections.items():
+            if is_in(thread) and thread.ident is not None:
+                with delaying_cancellation_error(thread.ident):
+                    was_running |= cancel_statements([(wrapper, raw)])
+        return was_running
 
     def kill_programs(self) -> None:
         """Kill the programs of an interrupted attempt that has not stopped, because the child is exiting."""

@@ -6,8 +6,10 @@ import os
 import signal
 import socket
 import subprocess
+import sys
 import threading
 import time
+import traceback
 import weakref
 from functools import partial
 
@@ -20,7 +22,7 @@ from django.utils import translation
 from django_pgqueue.core.errors import clear_frames
 from django_pgqueue.core.outcomes import Released, Succeeded
 from django_pgqueue.exceptions import TaskTimeout, TransactionLeftOpen
-from django_pgqueue.execution import finalizers
+from django_pgqueue.execution import finalizers, query_cancel
 from django_pgqueue.worker.slots import blocked_loop, monitor, threads
 from django_pgqueue.worker.slots.monitor import SlotMonitor
 from tests.support.app import tasks
@@ -161,6 +163,35 @@ def test_an_interruption_drops_queued_calls_but_not_the_cleanup(make_slots):
 
     assert ended(job).outcome.attempt_outcome == "timeout"
     assert [mark.note for mark in Mark.objects.all()] == ["cleanup"]
+
+
+@pytest.mark.parametrize("in_thread", [lambda call: sync_to_async(call)(), asyncio.to_thread])
+def test_a_cancel_request_ends_before_the_next_statement_starts(make_slots, monkeypatch, in_thread):
+    """PostgreSQL 15 signals the session twice for one request, and the second signal can reach the next statement."""
+    cancel, threads_seen, steps = query_cancel._cancel, [], []
+
+    def is_waiting():
+        frames = traceback.walk_stack(sys._current_frames()[threads_seen[0]])
+        return any(frame.f_code.co_name == "wait_and_create" for frame, _line in frames)
+
+    def cancel_slowly(*args):
+        cancel(*args)
+        wait_until(lambda: steps or is_waiting())
+        steps.append("request")
+
+    def query():
+        threads_seen.append(threading.get_ident())
+        try:
+            here("SELECT pg_sleep(600)")
+        finally:
+            steps.append(here("SELECT 'cleanup'")[0][0])
+
+    monkeypatch.setattr(query_cancel, "_cancel", cancel_slowly)
+    job = submit(make_slots(1), partial(in_thread, query), tasks.act_async)
+    assert wait_for_sleeper()
+    job.interrupt(TaskTimeout)
+
+    assert (ended(job).outcome.attempt_outcome, steps) == ("timeout", ["request", "cleanup"])
 
 
 def test_abandoned_calls_delay_no_job_and_get_the_child_replaced(make_slots, gate, monkeypatch, caplog):
