@@ -6,7 +6,7 @@ import os
 import socket
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import cache
 from importlib import import_module
 from typing import Any
@@ -45,19 +45,19 @@ def cancel_statement(wrapper: BaseDatabaseWrapper, raw: psycopg.Connection) -> b
 
 
 @contextmanager
-def delaying_cancellation_error(thread: int) -> Iterator[None]:
+def delaying_cancellation_error(*threads: int) -> Iterator[None]:
     """
-    Make *thread* wait for the end of the block before it raises the error of a cancelled statement.
+    Make *threads* wait for the end of the block before they raise the error of a cancelled statement.
 
     PostgreSQL may signal a session twice for one cancel request, so the next statement isn't safe until that has ended.
     """
     _wrap_cancellation_error()
-    with (delay := threading.Lock()):
-        _delays[thread] = delay
-        try:
-            yield
-        finally:
-            _delays.pop(thread, None)
+    with ExitStack() as stack:
+        for thread in threads:
+            stack.enter_context(delay := threading.Lock())
+            _delays[thread] = delay
+            stack.callback(_delays.pop, thread, None)
+        yield
 
 
 @cache

@@ -184,12 +184,9 @@ class Resources:
         return [*self._calls.copy().values(), *self._foreign_calls]
 
     def _cancel_statements(self, is_in: Callable[[threading.Thread], bool]) -> bool:
-        was_running = False
-        for wrapper, (raw, thread) in self._connections.items():
-            if is_in(thread) and thread.ident is not None:
-                with delaying_cancellation_error(thread.ident):
-                    was_running |= cancel_statements([(wrapper, raw)])
-        return was_running
+        opened = [(each, raw, thread) for each, (raw, thread) in self._connections.items() if is_in(thread)]
+        with delaying_cancellation_error(*{thread.ident or 0 for _each, _raw, thread in opened}):
+            return cancel_statements((each, raw) for each, raw, _thread in opened)
 
     def kill_programs(self) -> None:
         """Kill the programs of an interrupted attempt that has not stopped, because the child is exiting."""

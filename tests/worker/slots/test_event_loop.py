@@ -3,7 +3,7 @@
 import asyncio
 import contextvars
 import threading
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 
 import pytest
 from asgiref.sync import async_to_sync, sync_to_async
@@ -257,7 +257,7 @@ def test_cancelling_does_not_reach_the_next_jobs_statement(make_slots, monkeypat
 
     def cancel_slowly(*arguments):
         cancel(*arguments)
-        next_waits.wait(PATIENCE_SECONDS)
+        assert next_waits.wait(PATIENCE_SECONDS)
 
     def use_both():
         sql(connections["default"], "SELECT 1")
@@ -271,6 +271,8 @@ def test_cancelling_does_not_reach_the_next_jobs_statement(make_slots, monkeypat
         await sync_to_async(lambda: sql(connections["other"], "SELECT pg_advisory_lock(77)"))()
 
     monkeypatch.setattr(query_cancel, "_cancel", cancel_slowly)
+    # A statement that ends on its own is not delayed either.
+    monkeypatch.setattr(resources, "delaying_cancellation_error", lambda *threads: nullcontext())
     with second_connection("other") as holder:
         sql(holder, "SELECT pg_advisory_lock(77)")
         jobs = submit(slots, first, following)
