@@ -430,6 +430,16 @@ def share_server_sessions(one: psycopg.Connection, other: psycopg.Connection) ->
     return len(seen) > 2 or len({pid for _, pid in seen}) == 1
 
 
+def tenant_warning(alias: str) -> str:
+    """Return the danger of a pooler in transaction mode if the database *alias* uses django-tenants, or else ""."""
+    if not hasattr(connections[alias], "set_tenant"):
+        return ""
+    return (
+        "django-tenants stores the tenant in the session, which a pooler in transaction mode shares. Outside a "
+        "transaction, a task can read and write another tenant's data."
+    )
+
+
 def disable_django_pools() -> None:
     """Close the pools of Django's ``pool`` option, and connect without them from now on in this process."""
     for alias, settings in connections.settings.items():

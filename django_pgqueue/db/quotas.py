@@ -181,6 +181,20 @@ def has_privilege(connection: Connection, privilege: str) -> bool:
     return fetch(connection, HAS_PRIVILEGE_SQL, {"privilege": privilege})[0][0]
 
 
+PAUSED_SQL = """
+SELECT name, date_part('epoch', paused_until - statement_timestamp())
+  FROM django_pgqueue_quotastate
+ WHERE paused_until > statement_timestamp()
+ ORDER BY paused_until DESC
+ LIMIT %(limit)s
+"""
+
+
+def longest_pauses(connection: Connection, limit: int) -> list[tuple]:
+    """Return the name and the remaining seconds of up to *limit* paused quotas."""
+    return fetch(connection, PAUSED_SQL, {"limit": limit}) if has_privilege(connection, "SELECT") else []
+
+
 # A paused quota is not free before its pause ends.
 PRUNE_SQL = """
 WITH scanned AS MATERIALIZED (

@@ -18,9 +18,9 @@ from django_pgqueue.core.formatting import format_duration
 from django_pgqueue.core.outcomes import ErrorRecord
 from django_pgqueue.core.serialization import check_call
 from django_pgqueue.core.text import manage_command
-from django_pgqueue.db import capacity, diagnostics, health, indexes, schema
+from django_pgqueue.db import capacity, diagnostics, health, indexes, quotas, schema
 from django_pgqueue.db.base import Connection
-from django_pgqueue.db.connection import is_pooled
+from django_pgqueue.db.connection import is_pooled, tenant_warning
 from django_pgqueue.db.diagnostics import Call, Holder, Settings, StoredSchedule, Table
 from django_pgqueue.db.locks import Session
 from django_pgqueue.db.reconnect import migrate_command
@@ -39,6 +39,7 @@ LONG_WAIT_SECONDS = 60.0  # with shorter waits, free slots count as spare capaci
 MIN_BLOAT_BYTES = 100 * 1024**2  # smaller tables and indexes are not checked for bloat
 BLOATED_ROW_BYTES = 10_000  # larger values are moved to TOAST
 BLOATED_ENTRY_BYTES = 500
+SHOWN_QUOTAS = 10
 
 
 def examine(alias: str) -> list[Problem]:
@@ -63,6 +64,7 @@ def examine(alias: str) -> list[Problem]:
         found += _sequences(connection)
         found += list(_pooler(alias)) or _connections(connection)  # a pooler has limits of its own
         found += _unused_slots(connection, alias)
+        found += _paused_quotas(connection)
     found += examine_tasks(alias)
     found += _tagged_checks(alias)
     order = list(Severity)
@@ -311,14 +313,23 @@ def _indexes(connection: BaseDatabaseWrapper) -> Iterator[Problem]:
 def _pooler(alias: str) -> Iterator[Problem]:
     session = connections[alias].connection
     if session is not None and is_pooled(session):
+        remedy = (
+            "Web processes can use any pooling mode. Workers need session mode; otherwise they receive no "
+            "notifications, and jobs start up to POLL_SECONDS later. Workers reset no sessions behind a pooler. In "
+            "transaction mode, what a task sets for its session reaches other clients."
+        )
         yield Problem(
             "pooler",
             Severity.INFO,
             "This host connects to the database through a connection pooler.",
-            "Web processes can use any pooling mode. Workers need session mode; otherwise they receive no "
-            "notifications, and jobs start up to POLL_SECONDS later. Workers reset no sessions behind a pooler. In "
-            "transaction mode, what a task sets for its session reaches other clients.",
+            f"{remedy} {tenant_warning(alias)}".strip(),
         )
+
+
+def _paused_quotas(connection: Connection) -> Iterator[Problem]:
+    for name, seconds in quotas.longest_pauses(connection, SHOWN_QUOTAS):
+        text = f"The quota {quoted(name)} is paused for another {format_duration(seconds)}."
+        yield Problem("paused_quota", Severity.INFO, text, "To resume it, open Concurrency groups in the admin.")
 
 
 def _connections(connection: Connection) -> Iterator[Problem]:

@@ -3,14 +3,16 @@
 import json
 import shutil
 from contextlib import contextmanager
+from urllib.parse import urlsplit
 
 import pytest
 from django.db import connection
 
 from tests.support.catalog import catalog, definitions
 from tests.support.documents import DOCS, ROOT, blocks
-from tests.support.helpers import database_alias, sql
+from tests.support.helpers import database_alias, sql, wait_until
 from tests.support.packages import programs_with
+from tests.support.pooler import pgbouncer
 from tests.support.projects import Project, new_database
 
 pytestmark = [pytest.mark.package, pytest.mark.django_db]
@@ -46,6 +48,18 @@ def test_task_runs_in_tenant_schema_and_does_not_leak_it(max_age, tmp_path):
         "no tenant": ["public", "public"],
         "quotas": ["orders"],  # shared by the tenants
     }
+
+
+@pytest.mark.pgbouncer
+def test_doctor_and_the_worker_warn_about_a_pooler_in_transaction_mode(tmp_path):
+    warning, log = "another tenant's data", tmp_path / "worker.log"
+    with tenant_site(tmp_path / "site") as (site, _), pgbouncer("transaction") as url:
+        site.run("python", "-m", "django", "migrate_schemas", "--shared", "-v0")
+        django = f"env PGHOST=127.0.0.1 PGPORT={urlsplit(url).port} python -m django"
+
+        assert warning in site.run("sh", "-c", f"{django} pgqueue doctor; true")
+        with site.running("sh", "-c", f"exec {django} runworker 2> '{log}'"):
+            wait_until(lambda: log.exists() and warning in log.read_text(), "the worker's warning")
 
 
 CREATE_TENANT = """

@@ -10,6 +10,7 @@ from django.db import connection, connections, transaction
 from django.db.migrations.loader import MigrationLoader
 from django.utils import timezone
 
+from django_pgqueue import Quota
 from django_pgqueue.db.diagnostics import Settings, Table
 from django_pgqueue.monitoring import doctor
 from tests.support.admin_pages import make_attempt, make_job
@@ -180,7 +181,21 @@ def test_pooler_is_informational(monkeypatch, is_pooled):
     found = findings()
 
     assert ("pooler" in found) == is_pooled
-    assert not is_pooled or found["pooler"].severity == "info"
+    assert not is_pooled or (found["pooler"].severity == "info" and "tenant" not in found["pooler"].remedy)
+
+
+def test_paused_quota_is_informational(run_command):
+    register_fake_worker()
+    enqueue()
+    Quota("busy", "1/h").acquire()
+    (quota := Quota("llm", "10/s")).pause(7_230)
+
+    code, text = run_command()
+
+    assert code == 0
+    assert "The quota 'llm' is paused for another 2 h" in text and "busy" not in text
+    quota.resume()
+    assert run_command() == (0, "No problems found.\n")
 
 
 def test_unapplied_migrations_suppress_other_checks():

@@ -20,7 +20,7 @@ import psycopg
 
 from django_pgqueue.core import clock
 from django_pgqueue.db.base import CANCEL_CHANNEL, CHANNEL, execute
-from django_pgqueue.db.connection import Session, WatchedConnection, share_server_sessions
+from django_pgqueue.db.connection import Session, WatchedConnection, share_server_sessions, tenant_warning
 from django_pgqueue.db.notifications import HANDOVER_CHANNEL
 from django_pgqueue.db.reconnect import Outage
 from django_pgqueue.db.stacks import STACK_CHANNEL
@@ -193,6 +193,8 @@ class Listener(RestartingThread):
                 self._config.database,
                 self._config.poll,
             )
+            if text := tenant_warning(self._config.database):
+                logger.warning("%s", text)
         self._stopping.wait(PROBE_AGAIN_SECONDS * random.uniform(0.8, 1.2))
 
     def _close(self) -> None:
