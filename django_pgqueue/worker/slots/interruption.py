@@ -30,6 +30,7 @@ from collections import defaultdict
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
+from time import monotonic, sleep
 from types import FrameType
 from typing import Any
 
@@ -52,7 +53,9 @@ logger = logging.getLogger("django_pgqueue")
 MAX_SENDS = 2  # The first may be lost: the task can catch it, and Python ignores exceptions in destructors.
 REPEAT_SECONDS = 5.0  # The interval between interruptions of the same task, in which it can clean up.
 UNLOCK_SECONDS = 0.5  # A thread that is using an idle connection releases it sooner.
+SUBMIT_SECONDS = 0.5  # A thread pool starts a thread sooner.
 
+_SUBMIT = "ThreadPoolExecutor.submit"
 _raise_in_thread = ctypes.pythonapi.PyThreadState_SetAsyncExc
 
 
@@ -179,6 +182,7 @@ class SyncCall:
             self.reason = self.reason or reason
         with delaying_cancellation_error(self._thread):
             self.cancel_statements()
+            self._wait_for_submit()
             with self._lock:
                 if self._in_user_code and self._sent < MAX_SENDS:
                     self._send(self.reason)
@@ -197,6 +201,12 @@ class SyncCall:
     def cancel_statements(self) -> None:
         """Cancel the statements that the function is waiting for. This may block for several seconds."""
         cancel_statements([(wrapper, wrapper.connection) for wrapper in list(self._wrappers)])
+
+    def _wait_for_submit(self) -> None:
+        """A pool that is interrupted while it starts a thread never records that thread, so it wouldn't wait for it."""
+        until = monotonic() + SUBMIT_SECONDS
+        while monotonic() < until and any(each.f_code.co_qualname == _SUBMIT for each, _line in self.frames()):
+            sleep(0.001)
 
     def _send(self, exception_class: type[BaseException]) -> None:
         self._sent += 1

@@ -4,6 +4,8 @@ End the programs of an interrupted attempt, with their descendants. This reads `
 A program belongs to an attempt if it was started during the attempt, and either the attempt is waiting for it or
 nothing else refers to its ``Popen``. That excludes a browser or a process pool that jobs share, even if this attempt
 started it. Programs stay in the worker's process group, so that Ctrl-C and signals to the group reach them.
+
+They are looked up just before the exception is sent, so one that starts within those milliseconds can be missed.
 """
 
 import gc

@@ -5,6 +5,7 @@ import cProfile
 import threading
 import time
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from queue import SimpleQueue
 from types import SimpleNamespace
@@ -16,6 +17,7 @@ from psycopg.pq import TransactionStatus
 
 from django_pgqueue.exceptions import Interruption, TaskCancelled, TaskTimeout
 from django_pgqueue.execution import query_cancel
+from django_pgqueue.worker.slots import interruption
 from django_pgqueue.worker.slots.interruption import MAX_SENDS, AsyncCall, SyncCall, _unlock
 from tests.support.helpers import (
     PATIENCE_SECONDS,
@@ -239,6 +241,49 @@ def test_connection_that_starts_a_statement_while_it_is_examined_keeps_its_lock(
     assert not _unlock(SimpleNamespace(vendor="postgresql", connection=SimpleNamespace(lock=lock, pgconn=status)))
 
     lock.release.assert_not_called()
+
+
+def submit_to_a_pool(function):
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(function)
+        spin()
+
+
+def submit_to_a_loop(function):
+    async def main():
+        asyncio.get_running_loop().run_in_executor(None, function)
+        spin()
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("submit", [submit_to_a_pool, submit_to_a_loop])
+def test_pool_that_is_starting_a_thread_still_waits_for_its_call(monkeypatch, submit):
+    start, join = threading.Thread.start, threading.Thread.join
+    runners, may_continue, is_joined = SimpleQueue(), threading.Event(), threading.Event()
+
+    def start_slowly(thread):
+        start(thread)
+        if thread.name.startswith(("ThreadPoolExecutor", "asyncio_")):
+            runners.put(thread)
+            spin_until(may_continue)
+
+    def note_join(thread, *arguments):
+        if thread is runner:
+            is_joined.set()
+        join(thread, *arguments)
+
+    monkeypatch.setattr(threading.Thread, "start", start_slowly)
+    monkeypatch.setattr(interruption, "SUBMIT_SECONDS", PATIENCE_SECONDS)
+    monkeypatch.setattr(interruption, "sleep", lambda seconds: may_continue.set())
+    running = Running(partial(submit, partial(is_joined.wait, PATIENCE_SECONDS)))
+    runner = runners.get(timeout=PATIENCE_SECONDS)
+    monkeypatch.setattr(threading.Thread, "join", note_join)
+
+    running.code.interrupt(TaskTimeout)
+
+    assert isinstance(running.result(), TaskTimeout)
+    assert is_joined.is_set()
 
 
 def test_function_that_has_returned_is_not_interrupted():
