@@ -32,8 +32,15 @@ class ForeignCall:
     @property
     def thread(self) -> threading.Thread | None:
         """The thread, until it moves on to another call."""
-        is_running = self.work is None or _work_of(sys._current_frames().get(self.runner.ident or 0)) is self.work
-        return self.runner if is_running else None
+        return self.runner if self.work is None or self._current_work() is self.work else None
+
+    @property
+    def is_running_in_pool(self) -> bool:
+        """Only such a call can be waited for, because other threads may never exit."""
+        return self.thread is not None and self._current_work() is not None
+
+    def _current_work(self) -> object:
+        return _work_of(sys._current_frames().get(self.runner.ident or 0)) if self.runner.is_alive() else None
 
 
 def find_calls(owner: object, code: SyncCall | AsyncCall) -> Iterator[ForeignCall]:

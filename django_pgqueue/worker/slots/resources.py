@@ -62,6 +62,7 @@ class Resources:
     has_leftovers = False
     stop_by = inf  # The monotonic end of the grace period, once the child is stopping.
     _is_over = False
+    _is_interrupting = False  # A sync task can end before the programs of its other threads have been found.
     _interruption: tuple[SyncCall | AsyncCall, type[Interruption], float] | None = None  # The last, with its time.
     _programs: Programs | None = None
     _leftover_calls: LeftoverCalls | None = None
@@ -148,11 +149,15 @@ class Resources:
             programs.add_awaited_by(code.thread)
         if was_in_user_code:
             self._foreign_calls = [*self._foreign_calls, *find_calls(self, code)]
-        code.interrupt(reason)
-        self._mark(calls)
-        if was_in_user_code:
-            self._cancel_statements(lambda each: not (isinstance(each, PoolThread) or each is threading.main_thread()))
-        self._stop_calls(programs, POLL_SECONDS)
+        self._is_interrupting = isinstance(code, SyncCall)
+        try:
+            code.interrupt(reason)
+            self._mark(calls)
+            if was_in_user_code:
+                self._cancel_statements(_is_foreign)
+            self._stop_calls(programs, POLL_SECONDS)
+        finally:
+            self._is_interrupting = False
 
     def keep_stopping(self) -> None:
         """Stop the queries and programs that the interrupted attempt has begun to wait for since."""
@@ -214,8 +219,8 @@ class Resources:
         """Whether the task was interrupted, and its calls or programs are still running."""
         if self._interruption is None or self._programs is None or self._interruption[0].reason is None:
             return False
-        in_pools = [each for each in self._foreign_calls if each.work is not None]  # Other threads may never exit.
-        return bool(self._programs or self._calls) or any(each.thread for each in in_pools)
+        is_pending = self._is_interrupting or self._programs or self._calls
+        return bool(is_pending) or any(each.is_running_in_pool for each in self._foreign_calls)
 
     def end(self, *, has_thread: bool, is_thread_clean: bool) -> None:
         """Give up everything. This needs the attempt's thread if it has one, and any thread if it `must_wait`."""
@@ -239,6 +244,10 @@ class Resources:
             startup.close_caches()
         elif has_thread:  # The leftovers keep the attempt's cache clients.
             startup.Environment.renew_in_thread()
+
+
+def _is_foreign(thread: threading.Thread) -> bool:
+    return not (isinstance(thread, PoolThread) or thread is threading.main_thread())
 
 
 def _unless(error: BaseException | None, function: Callable[[], Any]) -> Any:

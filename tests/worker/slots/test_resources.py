@@ -28,7 +28,7 @@ from django_pgqueue.worker.slots.monitor import SlotMonitor
 from tests.support.app import tasks
 from tests.support.app.models import Mark
 from tests.support.helpers import PATIENCE_SECONDS, here, wait_for_sleeper, wait_until
-from tests.support.slots import ended, slot_threads, submit
+from tests.support.slots import ended, slot_threads, spin, submit
 from tests.support.workers import is_alive
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -192,6 +192,44 @@ def test_a_cancel_request_ends_before_the_next_statement_starts(make_slots, monk
     job.interrupt(TaskTimeout)
 
     assert (ended(job).outcome.attempt_outcome, steps) == ("timeout", ["request", "cleanup"])
+
+
+def test_a_call_in_the_task_s_own_loop_is_waited_for_after_a_second_interruption(make_slots, gate):
+    def is_in(name):
+        return any(frame.f_code.co_name == name for frame, _line in code.frames())
+
+    def call():
+        has_begun.set()
+        gate.wait()
+
+    has_begun = threading.Event()
+    job = submit(make_slots(2), lambda: asyncio.run(asyncio.to_thread(call)))
+    assert has_begun.wait(PATIENCE_SECONDS)
+    code = job.resources.code
+    wait_until(lambda: is_in("select"))
+    job.interrupt(TaskTimeout)
+    wait_until(lambda: is_in("close") and is_in("select"), "asyncio.run() to wait for its pool")
+    job.interrupt(TaskTimeout)
+    wait_until(lambda: not code.is_in_user_code)
+
+    assert job.resources.must_wait and job.attempted is None
+    gate.set()
+    assert ended(job).outcome.attempt_outcome == "timeout"
+
+
+def test_an_attempt_does_not_end_before_its_programs_have_been_looked_for(make_slots, monkeypatch):
+    job, seen = submit(make_slots(2), spin), []
+    code = wait_until(lambda: job.code)
+    wait_until(lambda: code.is_in_user_code)
+
+    def stop_calls_slowly(*args):
+        wait_until(lambda: not code.is_in_user_code)
+        seen.append(job.resources.must_wait)
+
+    monkeypatch.setattr(job.resources, "_stop_calls", stop_calls_slowly)
+    job.interrupt(TaskTimeout)
+
+    assert (ended(job).outcome.attempt_outcome, seen[0]) == ("timeout", True)
 
 
 def test_abandoned_calls_delay_no_job_and_get_the_child_replaced(make_slots, gate, monkeypatch, caplog):
