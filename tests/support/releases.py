@@ -6,7 +6,7 @@ import zipfile
 
 from .documents import ROOT
 
-RELEASES = {"0.1.0": "00da703", "0.2.0": "3e62394", "0.3.0": "5e7c227", "0.4.0": "7ce1d45"}
+RELEASES = {"0.1.0": "00da703", "0.2.0": "3e62394", "0.3.0": "5e7c227", "0.4.0": "7ce1d45", "0.5.0": "eadd0715"}
 
 
 def extract_package(revision, folder):
