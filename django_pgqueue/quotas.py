@@ -19,7 +19,7 @@ from math import inf, isfinite
 from numbers import Real
 from typing import Any, TypeVar
 
-from asgiref.sync import SyncToAsync, sync_to_async
+from asgiref.sync import sync_to_async
 from django.db import connections
 
 from .compat import alters_data
@@ -32,8 +32,7 @@ from .db import quotas
 from .effects import default_database, is_in_effect
 from .exceptions import Interrupted, QuotaExceeded, SnoozedByQuota
 from .execution.committing import commit_alone, is_in_test
-from .execution.connection_limit import borrower
-from .execution.current import current, test_writes
+from .execution.current import current, current_resources, test_writes
 from .sources import borrowing_connections
 
 logger = logging.getLogger("django_pgqueue")
@@ -144,7 +143,7 @@ class _Acquisition:
         self._limit = limit
         self._cost = float(cost)
         self._attempt = attempt = current.get()
-        self._slot = borrower.get()
+        self._resources = current_resources.get()
         self._turn: quotas.Turn | None = None
         self._began = clock.now()
         # The framework of a task source, such as Celery, would record a snooze as a failure.
@@ -197,20 +196,20 @@ class _Acquisition:
         return (QuotaExceeded if self._raises else SnoozedByQuota)(self._limit.name, delay)
 
     def without_timeout(self, seconds: float) -> Any:
-        return nullcontext() if self._slot is None else self._slot.waiting(seconds + 1)
+        return nullcontext() if self._resources is None else self._resources.waiting(seconds + 1)
 
     def naps(self, seconds: float, longest: float) -> Iterator[float]:
         """Yield sleeps that add up to *seconds*. In a worker, raise as soon as there is no point in waiting."""
-        until, slot = time.monotonic() + seconds, self._slot
+        until, resources = time.monotonic() + seconds, self._resources
         while (left := until - time.monotonic()) > 0:
-            yield left if slot is None else min(left, longest)
-            if slot is None or slot.has_ended:
+            yield left if resources is None else min(left, longest)
+            if resources is None or resources.has_ended:
                 continue
-            if slot.interruption is not None:
-                raise slot.interruption
-            if slot.stop_by < inf and self._max_wait < inf and not self._raises:
+            if resources.interruption is not None:
+                raise resources.interruption
+            if resources.stop_by < inf and self._max_wait < inf and not self._raises:
                 raise self._refusal(0.0)
-            if slot.stop_by < until:
+            if resources.stop_by < until:
                 raise Interrupted
 
 
@@ -247,5 +246,6 @@ def _write(write: Callable[[], object]) -> None:
 
 async def _in_thread(function: Callable[[], T]) -> T:
     """In a worker, a task keeps the thread of its first ``sync_to_async()``. Use that only if it already has one."""
-    has_thread = getattr(SyncToAsync.single_thread_executor, "has_thread", True)
+    resources = current_resources.get()
+    has_thread = resources is None or resources.has_thread
     return await sync_to_async(function, thread_sensitive=has_thread)()

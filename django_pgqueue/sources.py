@@ -36,9 +36,9 @@ from .db.job_columns import NewJob
 from .db.reconnect import LONGEST_PAUSE_SECONDS, Outage
 from .exceptions import ClaimLost
 from .execution.committing import committing, is_in_test
-from .execution.connection_limit import borrower
 from .execution.connections import thread_wrappers
 from .execution.current import current as current_attempt
+from .execution.current import current_resources
 from .execution.early_release import releasing_connections
 
 T = TypeVar("T")
@@ -120,7 +120,7 @@ def enqueue(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], *, at_on
     transaction waits out an outage. Middleware sees the caller's own connection.
     """
     backend: Any = task.get_backend()
-    commits = at_once if is_in_transaction(backend.database) else borrower.get() is not None
+    commits = at_once if is_in_transaction(backend.database) else current_resources.get() is not None
     if commits and not is_in_test(connections[backend.database]):
         original, backend = backend, copy(backend)
         backend._insert = partial(_insert_once, original)
@@ -140,7 +140,7 @@ def call_synchronously(function: Callable[[], T], backend: PgQueueBackend) -> T:
         pass
     else:
         return _call_from_event_loop(function, needs_state=bool(backend.settings.middleware) or is_running_tests())
-    if borrower.get() is None:
+    if current_resources.get() is None:
         _close_if_broken(connections[backend.database])
         return function()
     with borrowing_connections():
@@ -187,10 +187,10 @@ def _repeat(function: Callable[[bool], T]) -> T:
                 _check_claim()  # the worker may not know yet that the job was recovered
             return function(is_repeated)
         except ERRORS as error:
-            slot = borrower.get()
-            if slot is None or slot.is_interrupted or not _is_outage(error):
+            resources = current_resources.get()
+            if resources is None or resources.is_interrupted or not _is_outage(error):
                 raise
-            with slot.waiting(2 * LONGEST_PAUSE_SECONDS):
+            with resources.waiting(2 * LONGEST_PAUSE_SECONDS):
                 time.sleep(outage.failed(error.__cause__ or error))
             is_repeated = True
 
@@ -233,7 +233,7 @@ def _call_from_event_loop(function: Callable[[], T], *, needs_state: bool) -> T:
     def call() -> T:
         has_started.set()
         sync._restore_context(variables)  # unlike Context.run(), this also passes on the language and the time zone
-        borrower.set(None)  # the tasks that could release a connection can't run while the loop is blocked
+        current_resources.set(None)  # the tasks that could release a connection can't run while the loop is blocked
         with borrowing_connections():
             return function()
 
@@ -256,6 +256,8 @@ def _sync_executor() -> Executor | None:
     """Return the executor of the caller's own sync calls. The one that unrelated coroutines share doesn't count."""
     if executor := getattr(AsyncToSync.executors, "current", None):
         return executor
+    resources = current_resources.get()
+    if resources is not None and not resources.has_thread:  # Without a thread, the job has no state to keep.
+        return None
     request = SyncToAsync.thread_sensitive_context.get(None)
-    executor = None if request is None else SyncToAsync.context_to_thread_executor.get(request)
-    return executor if getattr(executor, "has_thread", True) else None  # a job may have no thread, and so no state
+    return None if request is None else SyncToAsync.context_to_thread_executor.get(request)

@@ -16,16 +16,15 @@ import logging
 import threading
 import time
 from collections.abc import Callable
-from contextlib import AbstractContextManager, suppress
-from contextvars import ContextVar
+from contextlib import suppress
 from dataclasses import dataclass, field
 from math import inf
 from operator import attrgetter
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple
 
 import psycopg
 
-from django_pgqueue.exceptions import Interruption
+from .current import AttemptResources
 
 logger = logging.getLogger("django_pgqueue")
 
@@ -59,30 +58,6 @@ class Address(NamedTuple):
         return cls._make(map(parameters.get, cls._fields))
 
 
-class Borrower(Protocol):
-    """A running attempt."""
-
-    permits: list["Permit"]  # Granted or not.
-    stop_by: float  # The monotonic end of the grace period, or ``inf`` unless the child is stopping.
-
-    @property
-    def has_ended(self) -> bool: ...
-
-    @property
-    def is_interrupted(self) -> bool: ...
-
-    @property
-    def interruption(self) -> type[Interruption] | None:
-        """The reason for which the task has been interrupted, or is about to be."""
-
-    def waiting(self, seconds: float) -> AbstractContextManager[None]:
-        """Suspend the task's timeout during the block, which takes at most *seconds*."""
-
-
-# Threads outside an attempt, such as the logging thread, may keep a connection indefinitely and are not limited.
-borrower: ContextVar[Borrower | None] = ContextVar("django_pgqueue_borrower", default=None)
-
-
 @dataclass(slots=True, eq=False)
 class _Server:
     address: Address
@@ -104,7 +79,7 @@ class Permit:
     """
 
     server: _Server
-    borrower: Borrower
+    resources: AttemptResources
     is_brief: bool
     is_for_cleanup: bool
     asked_at: float = field(default_factory=time.monotonic)
@@ -121,13 +96,13 @@ class Permit:
 
     def raise_if_interrupted(self) -> None:
         """Keep an interrupted task from starting the query that needs this permit. Nothing would cancel it."""
-        if not self.is_brief and (self.borrower.has_ended if self.is_for_cleanup else self.borrower.is_interrupted):
+        if not self.is_brief and (self.resources.has_ended if self.is_for_cleanup else self.resources.is_interrupted):
             raise NoConnection("The task was interrupted while it waited for a database connection.")
 
     @property
     def is_for_holder(self) -> bool:
         """Whether the attempt already has a permit."""
-        return any(each.granted_at is not None for each in self.borrower.permits)
+        return any(each.granted_at is not None for each in self.resources.permits)
 
     @property
     def is_abandoned(self) -> bool:
@@ -152,10 +127,10 @@ class ConnectionLimit:
         self._reserved: list[Permit] = []
         self._warn_at = self._poll_at = 0.0
 
-    def new_permit(self, address: Address, borrower: Borrower, *, is_brief: bool) -> Permit:
+    def new_permit(self, address: Address, resources: AttemptResources, *, is_brief: bool) -> Permit:
         """Return a permit to pass to `acquire`."""
         server = self._servers.get(address) or self._servers.setdefault(address, _Server(address))
-        return Permit(server, borrower, is_brief, is_for_cleanup=borrower.is_interrupted)
+        return Permit(server, resources, is_brief, is_for_cleanup=resources.is_interrupted)
 
     def acquire(self, permit: Permit) -> None:
         """Wait until *permit* is granted, or raise `NoConnection`. Call `release` in either case."""
@@ -164,7 +139,7 @@ class ConnectionLimit:
             self._grant()
         if permit.granted_at is not None:
             return
-        with permit.borrower.waiting(WAIT_SECONDS + POLL_SECONDS):
+        with permit.resources.waiting(WAIT_SECONDS + POLL_SECONDS):
             while True:
                 is_crowded = len(permit.server.waiting) > MAX_POLLING
                 left = permit.asked_at + WAIT_SECONDS - time.monotonic()
@@ -181,7 +156,7 @@ class ConnectionLimit:
         for server in [server for server in [*self._servers.values()] if server.waiting]:
             with self._lock:
                 for permit in server.waiting:
-                    if permit.borrower.is_interrupted:
+                    if permit.resources.is_interrupted:
                         permit.signal()
             self._poll(server)
 
@@ -246,7 +221,7 @@ class ConnectionLimit:
         return server.limit_while_full if time.monotonic() < server.full_until else self._maximum or inf
 
     def _add(self, permit: Permit) -> None:
-        server, permits = permit.server, permit.borrower.permits
+        server, permits = permit.server, permit.resources.permits
         permit.wake.acquire(blocking=False)
         permits.append(permit)
         server.waiting[permit] = None
@@ -293,14 +268,14 @@ class ConnectionLimit:
         competing = [each for each in self._reserved if each.is_brief == permit.is_brief]
         if not competing:
             return True
-        if permit.is_brief or competing[0].borrower is not permit.borrower:
+        if permit.is_brief or competing[0].resources is not permit.resources:
             return False
         return len(competing) < RESERVE or time.monotonic() > (competing[-1].granted_at or 0) + STALL_SECONDS
 
     def _remove(self, permit: Permit) -> None:
         for members in (self._additional, permit.server.waiting, permit.server.permits):
             members.pop(permit, None)
-        for permits in (self._reserved, permit.borrower.permits):
+        for permits in (self._reserved, permit.resources.permits):
             if permit in permits:
                 permits.remove(permit)
         permit.granted_at = None

@@ -23,7 +23,7 @@ from psycopg.pq import TransactionStatus
 
 from django_pgqueue.exceptions import TransactionLeftOpen
 
-from . import finalizers, session_pool
+from . import leftover_generators, session_pool
 from .pooling_backends import end_session, is_third_party
 from .query_cancel import cancel_statement
 
@@ -157,7 +157,7 @@ def check_no_open_transactions(atomic_database: str | None = None) -> None:
 def _has_written(connection: psycopg.Connection) -> bool:
     """Return whether *connection* is in a transaction that has written something or has failed."""
     if (status := connection.pgconn.transaction_status) == TransactionStatus.ACTIVE:
-        with finalizers.exclusively(connection):  # Another thread may be closing a cursor.
+        with leftover_generators.exclusively(connection):  # Another thread may be closing a cursor.
             status = connection.pgconn.transaction_status
     match status:
         case TransactionStatus.INTRANS:
@@ -195,7 +195,7 @@ def _drop(wrapper: BaseDatabaseWrapper) -> None:
     raw = wrapper.connection
     with suppress(Exception):
         if raw is not None:
-            finalizers.close(wrapper)
+            leftover_generators.close(wrapper)
             end_session(raw)
             wrapper.close()
     _replace(wrapper)

@@ -1,9 +1,12 @@
 """The attempt that the calling code runs in. Web processes import this too, for the logging filter."""
 
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
+
+from django_pgqueue.exceptions import Interruption
 
 if TYPE_CHECKING:
     from django_pgqueue.core.outcomes import Claim
@@ -50,6 +53,34 @@ NO_ATTEMPT = CurrentAttempt()
 # The event loop and an async task's sync calls get a copy of the context. The loop may keep its copy until the next
 # task, so the value must not refer to the job.
 current: ContextVar[CurrentAttempt] = ContextVar("django_pgqueue_current", default=NO_ATTEMPT)
+
+
+class AttemptResources(Protocol):
+    """The owner of an attempt's threads, sessions and programs in a worker. `worker.slots.resources` implements it."""
+
+    permits: list[Any]  # Those of `connection_limit`, granted or not.
+    stop_by: float  # The monotonic end of the grace period, or ``inf`` unless the child is stopping.
+
+    @property
+    def has_thread(self) -> bool:
+        """Whether the attempt's ``sync_to_async()`` calls have a thread, which may hold state."""
+
+    @property
+    def has_ended(self) -> bool: ...
+
+    @property
+    def is_interrupted(self) -> bool: ...
+
+    @property
+    def interruption(self) -> type[Interruption] | None:
+        """The reason for which the task has been interrupted, or is about to be."""
+
+    def waiting(self, seconds: float) -> AbstractContextManager[None]:
+        """Suspend the task's timeout during the block, which takes at most *seconds*."""
+
+
+# ``None`` outside a worker's attempts. There, as in the logging thread, connections are not limited.
+current_resources: ContextVar[AttemptResources | None] = ContextVar("django_pgqueue_resources", default=None)
 
 # Set while `run_jobs` runs an attempt. It collects the writes that would have committed by themselves in a worker, and
 # repeats them afterward, because on the test's connection the task may roll them back.

@@ -39,9 +39,10 @@ from django_pgqueue.db import capacity
 from django_pgqueue.db.connection import is_pooled
 from django_pgqueue.db.locks import TASK_SESSION
 
-from . import finalizers
+from . import leftover_generators
 from .committing import is_brief_connection
-from .connection_limit import Address, ConnectionLimit, Permit, borrower
+from .connection_limit import Address, ConnectionLimit, Permit
+from .current import current_resources
 from .pooling_backends import end_session, has_own_pool, warnings_without_reuse
 
 logger = logging.getLogger("django_pgqueue")
@@ -83,8 +84,8 @@ def install(max_connections: int | None = None, *, reuse: bool = True) -> None:
         _limit = ConnectionLimit(max_connections, lambda address: len(_idle_sessions_for(address)))
         DatabaseWrapper.Database = _Driver(DatabaseWrapper.Database, reuse)  # type: ignore[assignment]
         DatabaseWrapper._close = _close_and_release  # type: ignore[attr-defined]
-        finalizers.guard_atomic_blocks()
-        finalizers.guard_cursors()
+        leftover_generators.guard_atomic_blocks()
+        leftover_generators.guard_cursors()
         if not reuse:
             for warning in warnings_without_reuse():
                 logger.warning("%s %s", warning.msg, warning.hint)
@@ -152,7 +153,7 @@ def release(wrapper: BaseDatabaseWrapper) -> None:
     # The permit is released last, so that the next task finds this session instead of opening another.
     if permit := vars(connection).pop(_PERMIT, None):
         permit.connection = None  # Otherwise the permit would look abandoned from here on.
-    is_usable = finalizers.detach(wrapper)
+    is_usable = leftover_generators.detach(wrapper)
     is_reusable = is_usable and session.can_be_reset(wrapper.settings_dict["CONN_MAX_AGE"])
     wrapper.close()
     wrapper.connection = None  # Django's close() skips this inside an atomic block.
@@ -177,7 +178,7 @@ def never_reuse(connection: psycopg.Connection[Any]) -> None:
 
 def query(connection: psycopg.Connection[Any], statement: bytes) -> abc.PGresult | None:
     """Run *statement* and return its result, or ``None`` on an error or a timeout."""
-    with finalizers.exclusively(connection) as is_free, suppress(psycopg.Error):
+    with leftover_generators.exclusively(connection) as is_free, suppress(psycopg.Error):
         if is_free:
             connection.pgconn.send_query(statement)
             connection.pgconn.flush()
@@ -202,10 +203,10 @@ class _Driver:
     def connect(self, *conninfo: str, **parameters: Any) -> Any:
         if conninfo or "context" not in parameters:  # Called directly by a task, not by Django.
             return self.module.connect(*conninfo, **parameters)
-        attempt = borrower.get()
-        if attempt is None or attempt.has_ended:
+        resources = current_resources.get()
+        if resources is None or resources.has_ended:
             return _reuse_session(_reusable_sessions(parameters)) or self._open(parameters)
-        permit = _limit.new_permit(Address.of(parameters), attempt, is_brief=is_brief_connection.get())
+        permit = _limit.new_permit(Address.of(parameters), resources, is_brief=is_brief_connection.get())
         connection = None
         try:
             _limit.acquire(permit)
@@ -342,7 +343,7 @@ def _close_and_release(wrapper: DatabaseWrapper) -> None:
     try:
         _end_session_of_pooling_backend(wrapper)  # A task may close its connection itself.
         if not (has_own_pool(wrapper) or wrapper.pool):
-            finalizers.close(wrapper)
+            leftover_generators.close(wrapper)
         _django_close(wrapper)
     finally:
         if permit is not None:
@@ -490,7 +491,7 @@ def _reset_after_fork() -> None:
     """Start with an empty pool and a new limit: another thread may have held the limit's lock during the fork."""
     global _limit
     _limit = ConnectionLimit(None, lambda address: 0)
-    borrower.set(None)
+    current_resources.set(None)
     _idle_sessions.clear()
 
 

@@ -1,4 +1,4 @@
-"""The public side of soft timeouts. Only a worker's slots enforce them; see `worker.slots.soft_timeout`."""
+"""The public side of soft timeouts. Only a worker's slots enforce them; see `worker.slots.stopping.soft_timeout`."""
 
 import threading
 from collections.abc import Callable

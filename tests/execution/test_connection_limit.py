@@ -17,8 +17,8 @@ from django_pgqueue.exceptions import TaskCancelled
 from django_pgqueue.execution import connection_limit, session_pool
 from django_pgqueue.models import Job, JobAttempt, Worker
 from django_pgqueue.monitoring.doctor import examine
-from django_pgqueue.worker.slots.interrupter import Interrupter
-from django_pgqueue.worker.slots.interruption import AsyncCall
+from django_pgqueue.worker.slots.interruption import CancellableCall
+from django_pgqueue.worker.slots.stopping.interrupter import Interrupter
 from tests.support.app import tasks
 from tests.support.app.models import Mark
 from tests.support.app.worker_tasks import mark_and_wait_for
@@ -255,7 +255,7 @@ def test_cancelled_async_task_does_not_use_the_connection_it_waited_for(make_slo
     holders.wait_for(connected=1, waiting=1)
 
     job.interrupt(TaskCancelled)
-    wait_until(lambda: job.code.reason)
+    wait_until(lambda: job.call.reason)
     holders.go.set()
 
     ended(job)
@@ -275,7 +275,7 @@ def test_async_task_that_is_cancelled_while_it_connects_runs_no_query(make_slots
     job = submit(make_slots(1), lambda: Mark.objects.acreate(note="late"), tasks.act_async)
     assert is_connecting.wait(PATIENCE_SECONDS)
     job.interrupt(TaskCancelled)
-    wait_until(lambda: job.code.reason)
+    wait_until(lambda: job.call.reason)
     may_connect.set()
 
     assert isinstance(ended(job).error, TaskCancelled)
@@ -288,13 +288,13 @@ def test_waiting_tasks_are_interrupted_before_those_that_hold_a_connection(make_
     holders.wait_for(connected=1)
     waiter = submit(slots, Mark.objects.aexists, tasks.act_async)
     holders.wait_for(connected=1, waiting=1)
-    monkeypatch.setattr(AsyncCall, "interrupt", lambda code, reason: interrupted.append(code))
+    monkeypatch.setattr(CancellableCall, "interrupt", lambda code, reason: interrupted.append(code))
     interrupter = Interrupter(slots.running)
 
     interrupter.interrupt_all(TaskCancelled)
     interrupter._interrupt_due()
 
-    assert interrupted == [waiter.code, holder.code]
+    assert interrupted == [waiter.call, holder.call]
 
 
 def test_cleanup_of_an_interrupted_task_waits_for_a_connection(make_slots, holders):

@@ -21,7 +21,8 @@ from django_pgqueue.worker import quarantine
 from django_pgqueue.worker.child import in_flight, lifecycle
 from django_pgqueue.worker.ipc import fork_server
 from django_pgqueue.worker.maintenance import pause_watcher
-from django_pgqueue.worker.slots import blocked_loop, interrupter, job, programs
+from django_pgqueue.worker.slots import blocked_loop, job
+from django_pgqueue.worker.slots.stopping import interrupter, programs
 from django_pgqueue.worker.supervisor import hangs, restarts, supervisor
 from tests.support.documents import DOCS, rows
 

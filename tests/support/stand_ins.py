@@ -15,7 +15,7 @@ from django_pgqueue.execution.attempt import FinishedAttempt
 from django_pgqueue.worker.ipc.claim_table import ClaimState, Vitals
 from django_pgqueue.worker.ipc.process import ChildProcess, ChildStatus
 from django_pgqueue.worker.ipc.protocol import SCAN, ClaimsLost, Command
-from django_pgqueue.worker.slots.interruption import SyncCall
+from django_pgqueue.worker.slots.interruption import InterruptibleCall
 from django_pgqueue.worker.slots.job import InFlightJob
 from django_pgqueue.worker.slots.slots import Slots
 
@@ -106,7 +106,7 @@ class SteppedSlots(Slots):
 
     def begin(self, on_interrupt: Callable[[type[Interruption]], None]) -> InFlightJob:
         job = self.take()
-        job.code = RecordingCall(on_interrupt)
+        job.call = RecordingCall(on_interrupt)
         self._running[job.claim.job_id] = job
         return job
 
@@ -116,7 +116,7 @@ class SteppedSlots(Slots):
         self.finished.append(job)
 
 
-class RecordingCall(SyncCall):
+class RecordingCall(InterruptibleCall):
     def __init__(self, on_interrupt: Callable[[type[Interruption]], None]) -> None:
         super().__init__()
         self._on_interrupt = on_interrupt

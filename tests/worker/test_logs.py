@@ -13,7 +13,7 @@ from django_pgqueue.worker.child.schedule_sync import ScheduleSync
 from django_pgqueue.worker.child.supervisor_link import CommandReader
 from django_pgqueue.worker.logs import LogWriter
 from django_pgqueue.worker.maintenance.loop import MaintenanceThread
-from django_pgqueue.worker.slots.interrupter import Interrupter
+from django_pgqueue.worker.slots.stopping.interrupter import Interrupter
 from django_pgqueue.worker.supervisor.listener import Listener
 from django_pgqueue.worker.threads import RestartingThread, Watchdog
 from tests.support.app.worker_tasks import fail, fail_with_a_broken_backoff, leave_mark

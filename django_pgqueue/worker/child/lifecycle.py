@@ -31,12 +31,12 @@ from django_pgqueue.worker.ipc.claim_table import ClaimTable
 from django_pgqueue.worker.ipc.stack_file import StackFile
 from django_pgqueue.worker.ipc.stats_pipe import StatsSender
 from django_pgqueue.worker.ipc.wakeup import Wakeup
-from django_pgqueue.worker.slots.deadlock import DeadlockDetector
-from django_pgqueue.worker.slots.interrupter import Interrupter
 from django_pgqueue.worker.slots.job import format_job_stack
-from django_pgqueue.worker.slots.main_thread import SignalState
 from django_pgqueue.worker.slots.monitor import SlotMonitor
 from django_pgqueue.worker.slots.slots import Slots
+from django_pgqueue.worker.slots.stopping.deadlock import DeadlockDetector
+from django_pgqueue.worker.slots.stopping.interrupter import Interrupter
+from django_pgqueue.worker.slots.stopping.main_thread import SignalState
 from django_pgqueue.worker.threads import Watchdog
 
 from .completion import CompletionHandler, OutcomeBuffer, ProgressBatcher

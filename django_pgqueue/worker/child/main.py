@@ -33,7 +33,7 @@ from django_pgqueue.worker.ipc.claim_table import ClaimTable
 from django_pgqueue.worker.ipc.protocol import STARTED, STOP_SIGNALS, StartMessage
 from django_pgqueue.worker.ipc.stack_file import DUMP_SIGNAL, StackFile
 from django_pgqueue.worker.launch import Handover
-from django_pgqueue.worker.slots.main_thread import SignalState
+from django_pgqueue.worker.slots.stopping.main_thread import SignalState
 
 from .advice import log_advice
 from .breakpoints import explain_breakpoints

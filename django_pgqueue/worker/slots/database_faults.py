@@ -25,7 +25,7 @@ from django_pgqueue.execution.connection_limit import NoConnection
 from django_pgqueue.execution.connections import is_on_read_only_server
 
 from .job import InFlightJob
-from .resources import Resources
+from .resources import AttemptResources
 from .sync_calls import Threads
 
 FIRST_DELAY_SECONDS, MAX_DELAY_SECONDS = 15.0, 600.0  # The retry delay of a job that got no connection.
@@ -36,8 +36,8 @@ LOGIN_MESSAGE = "The task could not log in to the database"
 NO_PRIMARY_MESSAGES = ("session is read-only", "server is in hot standby mode")
 
 
-class JobBorrower(Resources):
-    """The `Borrower` for an attempt of *job*. *postpone* moves the job's deadline by a number of seconds."""
+class JobBorrower(AttemptResources):
+    """The `AttemptResources` for an attempt of *job*. *postpone* moves the job's deadline by a number of seconds."""
 
     def __init__(self, job: InFlightJob, postpone: Callable[[InFlightJob, float], None], threads: Threads) -> None:
         super().__init__(threads)
@@ -52,12 +52,12 @@ class JobBorrower(Resources):
     @property
     def is_interrupted(self) -> bool:
         job = self._job
-        return job is None or (job.is_lost if job.code is None else job.code.reason is not None)
+        return job is None or (job.is_lost if job.call is None else job.call.reason is not None)
 
     @property
     def interruption(self) -> type[Interruption] | None:
         job = self._job
-        return None if job is None else job.lost_reason or (job.code.reason if job.code else None)
+        return None if job is None else job.lost_reason or (job.call.reason if job.call else None)
 
     @contextmanager
     def waiting(self, seconds: float) -> Iterator[None]:

@@ -2,8 +2,8 @@
 Interrupt a running task from another thread by raising an `Interruption` in it.
 
 Python can raise an exception in another thread, but it arrives wherever that thread happens to be: after the task has
-returned, in the code that runs the next job, or while psycopg is sending a statement. `SyncCall` makes this safe with
-four rules:
+returned, in the code that runs the next job, or while psycopg is sending a statement. `InterruptibleCall` makes this
+safe with four rules:
 
 - Only user code is interrupted. A flag marks user code, and the sender holds the lock that guards the flag.
 - When the task ends, its thread takes the lock, clears the flag, and discards any exception that is still pending.
@@ -15,7 +15,7 @@ A blocking call such as ``time.sleep()`` delays the exception, except on the mai
 
 A task may be interrupted anywhere, even inside a library, so its thread and its connections are never reused.
 
-`AsyncCall` interrupts an async task through ordinary asyncio cancellation.
+`CancellableCall` interrupts an async task through ordinary asyncio cancellation.
 
 This file must keep its path: supervisors, including those of earlier releases, use it to find tasks in stack dumps.
 """
@@ -45,8 +45,8 @@ from django_pgqueue.execution.connections import thread_wrappers
 from django_pgqueue.execution.current import call_and_finalize
 from django_pgqueue.execution.query_cancel import cancel_statement, delaying_cancellation_error
 
-from . import main_thread
-from .with_locks import releasing_lock
+from .stopping import main_thread
+from .stopping.with_locks import releasing_lock
 
 logger = logging.getLogger("django_pgqueue")
 
@@ -59,7 +59,7 @@ _SUBMIT = "ThreadPoolExecutor.submit"
 _raise_in_thread = ctypes.pythonapi.PyThreadState_SetAsyncExc
 
 
-class SyncCall:
+class InterruptibleCall:
     """An interruptible call of a sync task. Create one per attempt, in the thread that will call `run`."""
 
     __slots__ = ("_in_user_code", "_lock", "_sent", "_thread", "_wrappers", "reason", "thread")
@@ -236,7 +236,7 @@ class SyncCall:
 
 
 class _Replacement(BaseException):
-    """Replaces a pending interruption. It never propagates out of `SyncCall._leave_user_code`."""
+    """Replaces a pending interruption. It never propagates out of `InterruptibleCall._leave_user_code`."""
 
 
 # PyThreadState_SetAsyncExc() also accepts NULL to clear a pending exception. However, Python 3.11 and 3.12 then check
@@ -244,7 +244,7 @@ class _Replacement(BaseException):
 _REPLACEMENT = ctypes.py_object(_Replacement)
 
 
-class AsyncCall:
+class CancellableCall:
     """An interruptible call of an async task. Await `run` once, in the loop that *call_soon* reaches."""
 
     __slots__ = ("_call_soon", "_sent", "reason", "task", "thread")

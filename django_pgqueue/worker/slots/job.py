@@ -12,9 +12,9 @@ from django_pgqueue.exceptions import Interruption, TaskCancelled
 from django_pgqueue.execution.attempt import FinishedAttempt
 from django_pgqueue.worker.ipc.stack_file import format_task_stack
 
-from .interruption import AsyncCall, SyncCall
-from .resources import Resources
-from .soft_timeout import SoftTimeout
+from .interruption import CancellableCall, InterruptibleCall
+from .resources import AttemptResources
+from .stopping.soft_timeout import SoftTimeout
 
 logger = logging.getLogger("django_pgqueue")
 
@@ -24,7 +24,7 @@ NOTICE_SECONDS = 5.0  # How long a task that takes a context has to notice a los
 @dataclass(slots=True, eq=False)
 class InFlightJob:
     """
-    A claimed job in a child. The slot writes the fields from *code* on, and the control loop those before it.
+    A claimed job in a child. The slot writes the fields from *call* on, and the control loop those before it.
 
     *earlier* are the job's previous counted attempts. *table_index* is the claim's position in the claim table.
     """
@@ -36,8 +36,8 @@ class InFlightJob:
     lease_expires_at: float  # Monotonic time, not counting renewals.
     lost_reason: type[Interruption] | None = None  # Set if the claim ends before the attempt does.
     stored_progress: Progress | None = None
-    code: SyncCall | AsyncCall | None = None  # The handle for interrupting user code, once the task is called.
-    resources: Resources | None = None
+    call: InterruptibleCall | CancellableCall | None = None  # Set when the task is called.
+    resources: AttemptResources | None = None
     is_withdrawn: bool = False  # The event loop was blocked when its task should have started.
     polls_cancelled: bool = False  # The task may be checking ``context.cancelled``.
     deadline: float = float("inf")  # The monotonic time by which the task must finish.
@@ -66,7 +66,7 @@ class InFlightJob:
 
     def interrupt(self, reason: type[Interruption]) -> None:
         """Interrupt the task and all that it is waiting for. This may block for seconds to cancel statements."""
-        if (target := self.resources or self.code) is not None:
+        if (target := self.resources or self.call) is not None:
             target.interrupt(reason)
 
 
@@ -87,8 +87,8 @@ def log_lost(claim: Claim, reason: type[Interruption]) -> None:
 def format_job_stack(job_id: int, running: Iterable[InFlightJob]) -> str:
     """Return the Python stack of a job's task, most recent call last, or an empty string if it is not *running*."""
     for job in running:
-        if job.claim.job_id == job_id and job.code is not None:
+        if job.claim.job_id == job_id and job.call is not None:
             # Omit local variables, which may contain secrets.
-            frames = traceback.StackSummary.extract(iter(job.code.frames()), capture_locals=False)
+            frames = traceback.StackSummary.extract(iter(job.call.frames()), capture_locals=False)
             return format_task_stack(reversed(frames))
     return ""

@@ -14,8 +14,8 @@ from functools import partial
 from typing import Any
 
 from django_pgqueue.execution import startup
-from django_pgqueue.execution.connection_limit import Borrower, borrower
 from django_pgqueue.execution.connections import check_no_open_transactions, close_connections
+from django_pgqueue.execution.current import AttemptResources, current_resources
 from django_pgqueue.execution.startup import Environment
 
 from .threads import FollowUp, ThreadPool, call_each, call_for
@@ -38,51 +38,54 @@ class ParallelCalls:
         self._room = slots + EXTRA_THREADS
         self._guaranteed = max(min(GUARANTEED_THREADS // slots, EXTRA_THREADS), 1)
         self._lock = threading.Lock()
-        self._shares: dict[Borrower | None, _Share] = {}
+        self._shares: dict[AttemptResources | None, _Share] = {}
 
     def submit(self, function: Callable[[], Any]) -> Future[Any]:
         """Queue a call of the current attempt."""
         future: Future[Any] = Future()
         with self._lock:
-            self._shares.setdefault(owner := borrower.get(), _Share()).waiting.append((future, function))
-            self._start_next(owner)
+            resources = current_resources.get()
+            self._shares.setdefault(resources, _Share()).waiting.append((future, function))
+            self._start_next(resources)
         return future
 
     def count_abandoned(self) -> int:
         """Return how many threads are working for attempts that have ended."""
-        return sum(share.running for owner, share in self._shares.copy().items() if owner and owner.has_ended)
+        return sum(
+            share.running for resources, share in self._shares.copy().items() if resources and resources.has_ended
+        )
 
-    def _start_next(self, owner: Borrower | None) -> None:
-        share = self._shares[owner]
+    def _start_next(self, resources: AttemptResources | None) -> None:
+        share = self._shares[resources]
         while share.waiting and (self._room > 0 or share.running < self._guaranteed):
             share.running += 1
             self._room -= 1
-            self._pool.run(partial(self._run, owner, *share.waiting.popleft()))
+            self._pool.run(partial(self._run, resources, *share.waiting.popleft()))
         if not share.running:
-            del self._shares[owner]
+            del self._shares[resources]
 
-    def _run(self, owner: Borrower | None, future: Future[Any], function: Callable[[], Any]) -> FollowUp:
+    def _run(self, resources: AttemptResources | None, future: Future[Any], function: Callable[[], Any]) -> FollowUp:
         try:
-            return partial(call_each, partial(self._end, owner), call_for(future, function))
+            return partial(call_each, partial(self._end, resources), call_for(future, function))
         finally:
             del future  # The traceback of an error keeps this frame.
 
-    def _end(self, owner: Borrower | None) -> None:
+    def _end(self, resources: AttemptResources | None) -> None:
         with self._lock:
-            self._shares[owner].running -= 1
+            self._shares[resources].running -= 1
             self._room += 1
-            self._start_next(owner)
+            self._start_next(resources)
 
 
-def call_isolated(call: partial[Any], owner: Borrower | None) -> Any:
+def call_isolated(call: partial[Any], resources: AttemptResources | None) -> Any:
     """
-    Make *call* for *owner*, and leave nothing in this thread, whose next call may be another job's.
+    Make *call* for *resources*, and leave nothing in this thread, whose next call may be another job's.
 
     Raise `TransactionLeftOpen` if closing the connections would roll back its writes.
     """
     environment = Environment.of_thread()
     context = environment.new_context()  # ``run_in_executor()`` brings none.
-    context.run(borrower.set, owner)
+    context.run(current_resources.set, resources)
     if (own := startup.context_of(call)) is not None:
         environment.adopt(own)
     try:

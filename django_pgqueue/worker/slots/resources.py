@@ -1,9 +1,9 @@
 """
 The owner of an attempt's threads, sessions and subprocesses.
 
-Every attempt has one `Resources`, which its code finds through a context variable in any thread or event loop. Calls
-that asyncio and asgiref move to another thread pass through it. `Resources.interrupt` therefore reaches all of the
-attempt's work, and `Resources.end` is the one place where the attempt gives everything up.
+Every attempt has one `AttemptResources`, which its code finds through a context variable in any thread or event loop.
+Calls that asyncio and asgiref move to another thread pass through it. `AttemptResources.interrupt` therefore reaches
+all of the attempt's work, and `AttemptResources.end` is the one place where the attempt gives everything up.
 
 *Leftovers* are the asyncio tasks and calls that outlive their attempt. They keep running, because a client that jobs
 share may have started them. They keep their owner too, so their connections count toward the limit and are returned.
@@ -29,9 +29,9 @@ from django_pgqueue.execution.connection_limit import Permit
 from django_pgqueue.execution.connections import check_no_open_transactions, reset_connections
 from django_pgqueue.execution.query_cancel import delaying_cancellation_error
 
-from .foreign_calls import ForeignCall, find_calls
-from .interruption import REPEAT_SECONDS, AsyncCall, SyncCall, cancel_statements
-from .programs import Programs
+from .interruption import REPEAT_SECONDS, CancellableCall, InterruptibleCall, cancel_statements
+from .stopping.foreign_calls import ForeignCall, find_calls
+from .stopping.programs import Programs
 from .sync_calls import LeftoverCalls, SyncCalls, Threads
 from .threads import PoolThread
 
@@ -53,17 +53,19 @@ class _Call:
             self.thread = None
 
 
-class Resources:
+class AttemptResources:
     """What one attempt is using. Set *code* when its task is called."""
 
     # These defaults keep a job that uses none of this cheap.
-    code: SyncCall | AsyncCall | None = None
+    call: InterruptibleCall | CancellableCall | None = None
     sync_calls: SyncCalls | None = None  # Where ``sync_to_async()`` runs.
     has_leftovers = False
     stop_by = inf  # The monotonic end of the grace period, once the child is stopping.
     _is_over = False
     _is_interrupting = False  # A sync task can end before the programs of its other threads have been found.
-    _interruption: tuple[SyncCall | AsyncCall, type[Interruption], float] | None = None  # The last, with its time.
+    _interruption: tuple[InterruptibleCall | CancellableCall, type[Interruption], float] | None = (
+        None  # The last, with its time.
+    )
     _programs: Programs | None = None
     _leftover_calls: LeftoverCalls | None = None
     _foreign_calls: Sequence[ForeignCall] = ()  # Known only after an interruption.
@@ -86,16 +88,16 @@ class Resources:
 
     def submit_sync_call(self, function: Callable[[], Any]) -> Future[Any]:
         """Run *function* for ``sync_to_async()``."""
-        if (code := self.code) is None or not code.is_in_user_code:
+        if (code := self.call) is None or not code.is_in_user_code:
             return self._queue_sync_call(function)
         submit = partial(self._track, self._queue_sync_call, function)
-        if isinstance(code, SyncCall):  # An interruption must not leave the locks of the thread pool held.
+        if isinstance(code, InterruptibleCall):  # An interruption must not leave the locks of the thread pool held.
             return code.call_and_finalize(bool, lambda _, error: _unless(error, submit))
         return submit()
 
     def _queue_sync_call(self, function: Callable[[], Any]) -> Future[Any]:
         with self._lock:
-            if self.sync_calls is None and isinstance(self.code, SyncCall):
+            if self.sync_calls is None and isinstance(self.call, InterruptibleCall):
                 self.sync_calls = SyncCalls(self._threads)
             if self.sync_calls is not None:
                 return self.sync_calls.submit(function)
@@ -104,7 +106,7 @@ class Resources:
 
     def submit_parallel_call(self, function: Callable[[], Any]) -> Future[Any]:
         """Run *function* for ``asyncio.to_thread()``."""
-        code, submit = self.code, self._threads.parallel_calls.submit
+        code, submit = self.call, self._threads.parallel_calls.submit
         return self._track(submit, function) if code is not None and code.is_in_user_code else submit(function)
 
     def _track(self, submit: Callable[[Callable[[], Any]], Future[Any]], function: Callable[[], Any]) -> Future[Any]:
@@ -119,15 +121,20 @@ class Resources:
             self._tasks.add(task)
 
     def owns(self, task: asyncio.Task[Any]) -> bool:
-        return (isinstance(code := self.code, AsyncCall) and code.task is task) or task in (self._tasks or ())
+        return (isinstance(code := self.call, CancellableCall) and code.task is task) or task in (self._tasks or ())
 
     def add_connection(self, wrapper: BaseDatabaseWrapper) -> None:
         """Record that *wrapper* has connected in the calling thread. Later, it may hold another job's connection."""
         thread = threading.current_thread()
-        if not self._is_over and not (isinstance(code := self.code, SyncCall) and code.thread is thread):
+        if not self._is_over and not (isinstance(code := self.call, InterruptibleCall) and code.thread is thread):
             with self._lock:
                 still_open = {each: pair for each, pair in self._connections.items() if not pair[0].closed}
                 self._connections = still_open | {wrapper: (wrapper.connection, thread)}
+
+    @property
+    def has_thread(self) -> bool:
+        calls = self.sync_calls
+        return calls is not None and calls.has_thread
 
     @property
     def has_ended(self) -> bool:
@@ -138,18 +145,18 @@ class Resources:
 
     def interrupt(self, reason: type[Interruption]) -> None:
         """Interrupt the task, and stop what it is waiting for. Then call `keep_stopping` until the attempt ends."""
-        if (code := self.code) is None:
+        if (code := self.call) is None:
             return
         self._programs = programs = self._programs or Programs(self._started_at)
         self._interruption = code, reason, clock.now()
         # Look first. The task's cleanup may kill the parent of other processes, and make calls that must succeed.
         calls, was_in_user_code = self._calls.copy(), code.is_in_user_code
-        if isinstance(code, SyncCall) and was_in_user_code:
+        if isinstance(code, InterruptibleCall) and was_in_user_code:
             programs.note_started_by(code.thread)
             programs.add_awaited_by(code.thread)
         if was_in_user_code:
             self._foreign_calls = [*self._foreign_calls, *find_calls(self, code)]
-        self._is_interrupting = isinstance(code, SyncCall)
+        self._is_interrupting = isinstance(code, InterruptibleCall)
         try:
             code.interrupt(reason)
             self._mark(calls)
@@ -166,9 +173,9 @@ class Resources:
         code, reason, at = self._interruption
         if not code.is_in_user_code:
             self._mark(self._calls.copy())
-        elif isinstance(code, SyncCall) and code.reason is None:  # It could not be interrupted at that moment.
+        elif isinstance(code, InterruptibleCall) and code.reason is None:  # It could not be interrupted at that moment.
             self.interrupt(reason)
-        elif isinstance(code, SyncCall):
+        elif isinstance(code, InterruptibleCall):
             self._programs.add_awaited_by(code.thread, only_noted=True)
         self._stop_calls(self._programs, (clock.now() - at) / 4)
 
@@ -198,7 +205,7 @@ class Resources:
         if self._programs is None:
             return
         calls = self._all_calls()
-        if (code := self.code) is not None and code.is_in_user_code:
+        if (code := self.call) is not None and code.is_in_user_code:
             calls += [_Call(code.thread), *find_calls(self, code)]
         for thread in {each.thread for each in calls}:
             if thread is not None:
@@ -232,7 +239,7 @@ class Resources:
                 self._programs.end()
                 time.sleep(POLL_SECONDS / 4)
         with self._lock:
-            calls, self.sync_calls, self.code = self.sync_calls, None, None
+            calls, self.sync_calls, self.call = self.sync_calls, None, None
             self._is_over, self._connections, self._foreign_calls = True, {}, ()
             self.has_leftovers = bool(self._calls or (self._tasks and not all(each.done() for each in self._tasks)))
         if calls is not None:

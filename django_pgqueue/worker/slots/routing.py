@@ -1,5 +1,5 @@
 """
-Pass the calls, asyncio tasks and connections that a task creates to the `Resources` of its attempt.
+Pass the calls, asyncio tasks and connections that a task creates to the `AttemptResources` of its attempt.
 
 The worker can't reset a thread that isn't its own, such as one of anyio or of a task's ``ThreadPoolExecutor``. It
 closes that thread's connections at the two moments when this is safe: when the thread starts working for another
@@ -22,20 +22,20 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.signals import connection_created
 
 from django_pgqueue.exceptions import TransactionLeftOpen
-from django_pgqueue.execution.connection_limit import borrower
+from django_pgqueue.execution.current import current_resources
 
 from .interruption import cancel_statements
 from .parallel_calls import call_isolated
-from .resources import Resources
+from .resources import AttemptResources
 from .sync_calls import LeftoverCalls, Threads
 from .threads import PoolThread
 
 _thread = threading.local()
 
 
-def _owner() -> Resources | None:
-    owner = borrower.get()
-    return owner if isinstance(owner, Resources) else None
+def _current_resources() -> AttemptResources | None:
+    resources = current_resources.get()
+    return resources if isinstance(resources, AttemptResources) else None
 
 
 class Router:
@@ -64,15 +64,9 @@ class Router:
         loop.set_default_executor(_DefaultExecutor(self._threads))
         loop.set_task_factory(_create_task)
 
-    @property
-    def has_thread(self) -> bool:
-        """Whether the caller's sync calls have a thread, which may hold state. `sources` reads this."""
-        owner = _owner()
-        return owner is not None and (calls := owner.sync_calls) is not None and calls.has_thread
-
     def submit(self, function: Callable[..., Any], *args: Any) -> Future[Any]:
-        if (owner := _owner()) is not None:
-            return owner.submit_sync_call(partial(function, *args))
+        if (resources := _current_resources()) is not None:
+            return resources.submit_sync_call(partial(function, *args))
         if not hasattr(self._ownerless, "calls"):  # A thread that a task has started is running an event loop.
             self._ownerless.calls = LeftoverCalls(self._threads, releases=False)
         return self._ownerless.calls.submit(partial(function, *args))
@@ -86,13 +80,13 @@ class Router:
         if connection.vendor != "postgresql":
             return
         self._wrappers[id(connection)] = connection
-        if (owner := _owner()) is not None:
-            owner.add_connection(connection)
+        if (resources := _current_resources()) is not None:
+            resources.add_connection(connection)
         thread = threading.current_thread()
         if not (isinstance(thread, PoolThread) or thread is threading.main_thread()):
             if not hasattr(_thread, "connections"):
                 _thread.connections = _ForeignConnections()
-            _thread.connections.add(connection, owner)
+            _thread.connections.add(connection, resources)
 
 
 class _DefaultExecutor(ThreadPoolExecutor):
@@ -106,14 +100,18 @@ class _DefaultExecutor(ThreadPoolExecutor):
         call = partial(function, *args, **kwargs)
         if function is socket.getaddrinfo:
             return self._slot_threads.lookups.submit(call)
-        owner, call = _owner(), partial(call_isolated, call, borrower.get())
-        return self._slot_threads.parallel_calls.submit(call) if owner is None else owner.submit_parallel_call(call)
+        resources, call = _current_resources(), partial(call_isolated, call, current_resources.get())
+        return (
+            self._slot_threads.parallel_calls.submit(call)
+            if resources is None
+            else resources.submit_parallel_call(call)
+        )
 
 
 def _create_task(loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> asyncio.Task[Any]:
     task = asyncio.Task(coroutine, loop=loop, **options)
-    if (owner := _owner()) is not None:
-        owner.add_task(task)
+    if (resources := _current_resources()) is not None:
+        resources.add_task(task)
     return task
 
 
@@ -124,14 +122,18 @@ class _ForeignConnections:
         self._wrappers: WeakSet[BaseDatabaseWrapper] = WeakSet()
         self._pid = os.getpid()
 
-    def add(self, wrapper: BaseDatabaseWrapper, owner: Resources | None) -> None:
+    def add(self, wrapper: BaseDatabaseWrapper, resources: AttemptResources | None) -> None:
         def ensure_connection() -> None:
-            if owner is not None and _owner() not in (owner, None) and not wrapper.allow_thread_sharing:
-                _close_for_next_attempt(wrapper, owner)
+            if (
+                resources is not None
+                and _current_resources() not in (resources, None)
+                and not wrapper.allow_thread_sharing
+            ):
+                _close_for_next_attempt(wrapper, resources)
             type(wrapper).ensure_connection(wrapper)
 
         self._wrappers.add(wrapper)
-        if owner is not None:  # Otherwise the pool doesn't pass on the context, and attempts can't be told apart.
+        if resources is not None:  # Otherwise the pool doesn't pass on the context, and attempts can't be told apart.
             wrapper.ensure_connection = ensure_connection  # type: ignore[method-assign]
 
     def __del__(self) -> None:
@@ -141,8 +143,8 @@ class _ForeignConnections:
                     wrapper.close()
 
 
-def _close_for_next_attempt(wrapper: BaseDatabaseWrapper, owner: Resources) -> None:
-    if not (wrapper.autocommit or owner.has_ended):  # The owner may yet commit.
+def _close_for_next_attempt(wrapper: BaseDatabaseWrapper, resources: AttemptResources) -> None:
+    if not (wrapper.autocommit or resources.has_ended):  # That attempt may yet commit.
         return
     del wrapper.ensure_connection
     wrapper.close()

@@ -10,9 +10,11 @@ For example, an async task that makes one query takes this path:
 
 1. `Slots._start` gives the job's `_steps` to a `Driver`, which runs them in the event loop up to the task's call.
 2. The driver awaits the task as an asyncio task.
-3. The query reaches the `Router`, which finds the attempt's `Resources`. Their `SyncCalls` borrows a thread for it.
+3. The query reaches the `Router`, which finds the attempt's `AttemptResources`. Their `SyncCalls` borrows a thread for
+   it.
 4. When the task has returned, the driver runs the remaining steps in that thread, which holds the connection.
-5. The last step, `Resources.end`, resets the connection. `Slots._finish` queues the job, and the thread is returned.
+5. The last step, `AttemptResources.end`, resets the connection. `Slots._finish` queues the job, and the thread is
+   returned.
 
 A single slot can run on the main thread, where tasks may use signals. That thread can't be replaced, so after an
 interruption the slot stops and the child exits.
@@ -46,12 +48,11 @@ from django_pgqueue.exceptions import Interrupted, Interruption
 from django_pgqueue.execution import attempt, session_pool, soft_timeouts, startup
 from django_pgqueue.execution.atomic import atomically
 from django_pgqueue.execution.attempt import FinishedAttempt, Needs, Steps
-from django_pgqueue.execution.connection_limit import borrower
 from django_pgqueue.execution.connections import (
     check_no_open_transactions,
     close_obsolete_connections,
 )
-from django_pgqueue.execution.current import current
+from django_pgqueue.execution.current import current, current_resources
 from django_pgqueue.execution.logs import CapturedLog
 from django_pgqueue.execution.progress import store_last
 from django_pgqueue.execution.startup import Environment
@@ -60,11 +61,11 @@ from django_pgqueue.worker.ipc.claim_table import ClaimTable
 from .database_faults import JobBorrower, refund_if_database_fault
 from .driver import Driver, wait_for
 from .event_loop import EventLoop
-from .interruption import AsyncCall, SyncCall
+from .interruption import CancellableCall, InterruptibleCall
 from .job import InFlightJob
-from .main_thread import SignalState
 from .routing import Router
-from .soft_timeout import SoftTimeout
+from .stopping.main_thread import SignalState
+from .stopping.soft_timeout import SoftTimeout
 from .sync_calls import MIN_SHARED_THREADS, SyncCalls, Threads
 from .threads import FollowUp, Idle, ThreadPool
 
@@ -306,7 +307,7 @@ class Slots:
             return FinishedAttempt(job.row, Released(job.claim), None, None, 0.0)
         job.resources = resources = JobBorrower(job, self._postpone, self._threads)
         resources.stop_by = self._stop_by
-        borrower.set(resources)
+        current_resources.set(resources)
         SyncToAsync.thread_sensitive_context.set(self._router.context)
         try:
             log = CapturedLog(self.captured_log_lines) if self.captured_log_lines else None
@@ -316,7 +317,7 @@ class Slots:
             if (scope := startup.error_tracker_scope()) is not None:
                 steps = _inside(scope, steps)
             attempted = yield from steps
-            if job.is_withdrawn and job.code is None:
+            if job.is_withdrawn and job.call is None:
                 attempted = FinishedAttempt(job.row, Released(job.claim), None, None, 0.0)
             elif attempted.error is not None and not job.was_interrupted:
                 attempted = refund_if_database_fault(job, attempted, self.database, self.backoff)
@@ -354,14 +355,14 @@ class Slots:
         self, function: Callable[[], Any], seconds: float, exception_class: type[BaseException]
     ) -> Any:
         job = getattr(_thread, "job", None)
-        if job is None or not isinstance(job.code, SyncCall) or not job.code.is_in_user_code:
+        if job is None or not isinstance(job.call, InterruptibleCall) or not job.call.is_in_user_code:
             raise RuntimeError(
                 "Only a synchronous task can use a soft timeout. In an async task, use asyncio.timeout()."
             )
         if job.soft_timeout is not None:
             raise RuntimeError("Soft timeouts cannot be nested.")
         try:
-            job.soft_timeout = SoftTimeout(job.code, seconds, exception_class)
+            job.soft_timeout = SoftTimeout(job.call, seconds, exception_class)
             self.on_deadline(job.soft_timeout.at)
             return job.soft_timeout.run(function)
         finally:
@@ -385,7 +386,7 @@ class _SlotExecutor(attempt.Executor):
     def call(self, task: Task, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
         if attempt.is_async(task.func):
             return self.wait_for(partial(self.acall, task, args, kwargs))
-        code = SyncCall()
+        code = InterruptibleCall()
         current.get().call_and_finalize = code.call_and_finalize
         self._make_interruptible(code, task)
         _thread.job = self._job
@@ -401,7 +402,7 @@ class _SlotExecutor(attempt.Executor):
     async def acall(self, task: Task, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
         calls, options = self._calls, options_of(task)
         assert calls is not None
-        code = AsyncCall(self._slots.event_loop.call_soon)
+        code = CancellableCall(self._slots.event_loop.call_soon)
         self._make_interruptible(code, task)
         calls.releases_connections = options.release_connections or options.share_threads
         try:
@@ -453,14 +454,14 @@ class _SlotExecutor(attempt.Executor):
     def reason(self) -> type[Interruption] | None:
         if self._job.is_withdrawn:
             return Interrupted
-        return None if self._job.code is None else self._job.code.reason
+        return None if self._job.call is None else self._job.call.reason
 
-    def _make_interruptible(self, code: SyncCall | AsyncCall, task: Task) -> None:
+    def _make_interruptible(self, code: InterruptibleCall | CancellableCall, task: Task) -> None:
         """Expose *code* to the interrupter and start the timeout, just before *task* is called."""
         job, options = self._job, options_of(task)
         job.polls_cancelled = task.takes_context and options.polls_cancelled
         assert job.resources is not None
-        job.resources.code = job.code = code
+        job.resources.call = job.call = code
         if options.timeout is not None:
             self._slots.set_deadline(job, clock.now() + options.timeout)
 

@@ -23,13 +23,13 @@ from typing import Any
 from asgiref.sync import SyncToAsync
 
 from django_pgqueue.exceptions import TransactionLeftOpen
-from django_pgqueue.execution.connection_limit import borrower
 from django_pgqueue.execution.connections import (
     check_no_open_transactions,
     close_obsolete_connections,
     existing_wrappers,
     reset_connections,
 )
+from django_pgqueue.execution.current import current_resources
 from django_pgqueue.execution.early_release import count_execute_wrappers, releasing_connections
 from django_pgqueue.execution.pooling_backends import is_third_party
 
@@ -299,7 +299,7 @@ class LeftoverCalls:
 def _suspend_timeout() -> ExitStack:
     """Treat the wait for a shared thread like the wait for a connection, until the result is closed."""
     waiting = ExitStack()
-    if (attempt := borrower.get()) is not None:
+    if (attempt := current_resources.get()) is not None:
         waiting.enter_context(attempt.waiting(MAX_WAIT_SECONDS))
     return waiting
 

@@ -22,11 +22,12 @@ from django_pgqueue.core.outcomes import Expired, Succeeded
 from django_pgqueue.exceptions import TaskCancelled
 from django_pgqueue.models import Job
 from django_pgqueue.worker.child.advice import log_advice
-from django_pgqueue.worker.slots import deadlock, sync_calls, threads
+from django_pgqueue.worker.slots import sync_calls, threads
 from django_pgqueue.worker.slots.database_faults import JobBorrower
-from django_pgqueue.worker.slots.deadlock import DeadlockDetector
 from django_pgqueue.worker.slots.event_loop import STARTS_PER_ITERATION
 from django_pgqueue.worker.slots.job import InFlightJob
+from django_pgqueue.worker.slots.stopping import deadlock
+from django_pgqueue.worker.slots.stopping.deadlock import DeadlockDetector
 from django_pgqueue.worker.slots.sync_calls import MIN_SHARED_THREADS
 from tests.support.app import option_tasks, tasks, worker_tasks
 from tests.support.app.models import Mark
@@ -246,7 +247,7 @@ def test_busy_shared_threads_delay_no_other_job_and_use_up_no_timeout(make_slots
     assert waiting.attempted is None and deadlines[1] > deadlines[0] + 3_600
 
     [cancelled] = copies(slots, sync_to_async(block), 1, tasks.act_sharing)
-    wait_until(lambda: cancelled.code is not None)
+    wait_until(lambda: cancelled.call is not None)
     cancelled.interrupt(TaskCancelled)
     assert isinstance(ended(cancelled).error, TaskCancelled)
     assert len(busy) == MIN_SHARED_THREADS and blocking[0].attempted is None

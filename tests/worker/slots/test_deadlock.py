@@ -13,8 +13,8 @@ from types import SimpleNamespace
 import pytest
 from asgiref.sync import async_to_sync
 
-from django_pgqueue.worker.slots import deadlock
-from django_pgqueue.worker.slots.deadlock import DeadlockDetector
+from django_pgqueue.worker.slots.stopping import deadlock
+from django_pgqueue.worker.slots.stopping.deadlock import DeadlockDetector
 from tests.support.helpers import PATIENCE_SECONDS, wait_until
 
 pytestmark = pytest.mark.skipif(
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.skipif(
 )
 
 GRACE = 25.0
-JOB = SimpleNamespace(code=None, row=SimpleNamespace(id=1, task_path="app.tasks.some"))
+JOB = SimpleNamespace(call=None, row=SimpleNamespace(id=1, task_path="app.tasks.some"))
 
 
 class Job:

@@ -18,7 +18,7 @@ from psycopg.pq import TransactionStatus
 from django_pgqueue.exceptions import Interruption, TaskCancelled, TaskTimeout
 from django_pgqueue.execution import query_cancel
 from django_pgqueue.worker.slots import interruption
-from django_pgqueue.worker.slots.interruption import MAX_SENDS, AsyncCall, SyncCall, _unlock
+from django_pgqueue.worker.slots.interruption import MAX_SENDS, CancellableCall, InterruptibleCall, _unlock
 from tests.support.helpers import (
     PATIENCE_SECONDS,
     database_alias,
@@ -44,7 +44,7 @@ class Running:
     def __init__(self, function):
         self.ended = None
         self.after = None
-        self.code = None
+        self.call = None
         self.is_ready = threading.Event()
         self._function = function
         self.thread = threading.Thread(target=self._work, daemon=True)
@@ -52,11 +52,11 @@ class Running:
         self.is_ready.wait()
 
     def _work(self):
-        self.code = SyncCall()
+        self.call = InterruptibleCall()
         self.is_ready.set()
         try:
             try:
-                self.ended = self.code.run(self._function)
+                self.ended = self.call.run(self._function)
             except BaseException as error:
                 self.ended = error
             for _ in range(2_000):  # an exception that was still pending would arrive here
@@ -97,7 +97,7 @@ def test_running_function_receives_the_exception_and_may_clean_up():
 
     running = Running(spin)
     is_inside.wait()
-    running.code.interrupt(TaskTimeout)
+    running.call.interrupt(TaskTimeout)
 
     assert type(running.result()) is TaskTimeout
     assert cleaned == ["up"]
@@ -116,7 +116,7 @@ def test_except_exception_does_not_catch_an_interruption():
 
     running = Running(catch_errors)
     is_inside.wait()
-    running.code.interrupt(TaskCancelled)
+    running.call.interrupt(TaskCancelled)
 
     assert type(running.result()) is TaskCancelled
 
@@ -138,9 +138,9 @@ def test_swallowed_interruption_is_repeated_once():
     running = Running(swallow)
     for count in range(1, MAX_SENDS + 1):
         is_inside.wait()
-        running.code.interrupt(TaskTimeout if count == 1 else TaskCancelled)
+        running.call.interrupt(TaskTimeout if count == 1 else TaskCancelled)
         wait_until(lambda count=count: len(seen) == count)
-    running.code.interrupt(TaskCancelled)
+    running.call.interrupt(TaskCancelled)
 
     assert running.result() == "done all the same"
     assert seen == [TaskTimeout] * MAX_SENDS, "the reason is the first"
@@ -159,7 +159,7 @@ def test_no_interruption_leaves_the_lock_of_a_with_block_held(switching_often):
 
         running = Running(lock_repeatedly)
         is_inside.wait()
-        running.code.interrupt(TaskTimeout)
+        running.call.interrupt(TaskTimeout)
 
         assert type(running.result()) is TaskTimeout
         assert not lock.locked()
@@ -186,8 +186,8 @@ def enter_reentrant(lock):
 def interrupt_while_waiting(function, lock):
     with lock:
         running = Running(partial(function, lock))
-        wait_until(lambda: next(iter(running.code.frames()))[0].f_code is function.__code__)
-        running.code.interrupt(TaskTimeout)
+        wait_until(lambda: next(iter(running.call.frames()))[0].f_code is function.__code__)
+        running.call.interrupt(TaskTimeout)
     assert type(running.result()) is TaskTimeout
 
 
@@ -229,7 +229,7 @@ def test_repeated_interruption_ends_a_rollback_that_waits_for_its_own_connection
     running = Running(keep_the_lock)
     for event in (is_inside, is_interrupted):
         assert event.wait(PATIENCE_SECONDS)
-        running.code.interrupt(TaskTimeout)
+        running.call.interrupt(TaskTimeout)
 
     assert isinstance(running.result(), TaskTimeout)
 
@@ -280,7 +280,7 @@ def test_pool_that_is_starting_a_thread_still_waits_for_its_call(monkeypatch, su
     runner = runners.get(timeout=PATIENCE_SECONDS)
     monkeypatch.setattr(threading.Thread, "join", note_join)
 
-    running.code.interrupt(TaskTimeout)
+    running.call.interrupt(TaskTimeout)
 
     assert isinstance(running.result(), TaskTimeout)
     assert is_joined.is_set()
@@ -290,10 +290,10 @@ def test_function_that_has_returned_is_not_interrupted():
     running = Running(lambda: "value")
     running.thread.join()
 
-    running.code.interrupt(TaskTimeout)
+    running.call.interrupt(TaskTimeout)
 
     assert running.result() == "value"
-    assert running.code.reason is None
+    assert running.call.reason is None
 
 
 @pytest.mark.parametrize("is_interrupted", [False, True])
@@ -309,7 +309,7 @@ def test_task_may_be_profiled_after_another(is_interrupted):
     running = Running(spin)
     is_inside.wait()
     if is_interrupted:
-        running.code.interrupt(TaskTimeout)
+        running.call.interrupt(TaskTimeout)
     running.result()
 
     def profile():
@@ -334,7 +334,7 @@ def test_running_statement_is_cancelled(libpq):
     running = Running(wait_for_the_server)
     is_connected.wait()
     wait_for_sleeper()
-    running.code.interrupt(TaskTimeout)
+    running.call.interrupt(TaskTimeout)
 
     assert type(running.result()) is TaskTimeout
     wait_until(lambda: count_sleepers() == 0)
@@ -342,7 +342,7 @@ def test_running_statement_is_cancelled(libpq):
 
 def test_task_never_handles_the_error_of_its_cancelled_statement(monkeypatch):
     """Celery would report that error and call the errbacks, and an interruption during cleanup would cut it short."""
-    cancel, seen = SyncCall.cancel_statements, []
+    cancel, seen = InterruptibleCall.cancel_statements, []
 
     def cancel_and_fall_behind(code):
         cancel(code)
@@ -357,10 +357,10 @@ def test_task_never_handles_the_error_of_its_cancelled_statement(monkeypatch):
         finally:
             seen.append(here("SELECT 'cleanup'")[0][0])
 
-    monkeypatch.setattr(SyncCall, "cancel_statements", cancel_and_fall_behind)
+    monkeypatch.setattr(InterruptibleCall, "cancel_statements", cancel_and_fall_behind)
     running = Running(handle_errors)
     wait_for_sleeper()
-    running.code.interrupt(TaskTimeout)
+    running.call.interrupt(TaskTimeout)
 
     assert (type(running.result()), seen) == (TaskTimeout, ["cleanup"])
 
@@ -371,7 +371,7 @@ def test_statement_is_abandoned_while_the_network_is_down(libpq):
 
     def wait_for_the_server():
         with proxy.alias() as alias, connections[alias].cursor() as cursor:
-            running.code._wrappers.append(connections[alias])
+            running.call._wrappers.append(connections[alias])
             is_connected.set()
             cursor.execute("SELECT pg_sleep(600)")
 
@@ -380,7 +380,7 @@ def test_statement_is_abandoned_while_the_network_is_down(libpq):
         is_connected.wait()
         wait_for_sleeper()
         proxy.blackhole()
-        running.code.interrupt(TaskTimeout)
+        running.call.interrupt(TaskTimeout)
 
         assert isinstance(running.result(), TaskTimeout | OperationalError)
     here("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE query LIKE 'SELECT pg_sleep%%'")
@@ -417,7 +417,7 @@ def test_function_that_returns_during_the_cancel_is_not_interrupted():
             has_returned.wait()
 
     def work():
-        codes.append(SyncCall())
+        codes.append(InterruptibleCall())
         codes[0]._wrappers = [Wrapper()]
         is_ready.set()
         codes[0].run(may_return.wait)
@@ -462,14 +462,14 @@ def test_randomly_timed_interruptions_never_arrive_after_user_code(switching_oft
     arrives afterwards.
     """
     rounds = 2_000
-    codes: SimpleQueue[tuple[SyncCall, float]] = SimpleQueue()
+    codes: SimpleQueue[tuple[InterruptibleCall, float]] = SimpleQueue()
     met = Counter()
     came_behind = []
 
     def work():
         for number in range(rounds):
             try:
-                code = SyncCall()
+                code = InterruptibleCall()
                 ends_at = time.monotonic() + 0.0005
                 ended = end_at(code, ends_at, codes)
                 for _ in range(200):
@@ -512,7 +512,7 @@ def end_at(code, ends_at, codes):
 
 def test_running_coroutine_is_cancelled_but_a_finished_one_is_not():
     async def scenario():
-        code = AsyncCall(asyncio.get_running_loop().call_soon_threadsafe)
+        code = CancellableCall(asyncio.get_running_loop().call_soon_threadsafe)
         is_inside = asyncio.Event()
 
         async def sleep():
@@ -530,7 +530,7 @@ def test_running_coroutine_is_cancelled_but_a_finished_one_is_not():
         await asyncio.to_thread(code.interrupt, TaskTimeout)
         assert await running is asyncio.CancelledError
 
-        over = AsyncCall(asyncio.get_running_loop().call_soon_threadsafe)
+        over = CancellableCall(asyncio.get_running_loop().call_soon_threadsafe)
         assert await over.run(asyncio.sleep(0, "value")) == "value"
         await asyncio.to_thread(over.interrupt, TaskTimeout)
         await asyncio.sleep(0)
@@ -550,6 +550,6 @@ def test_thread_in_c_code_is_interrupted_when_it_returns():
 
     running = Running(sleep)
     is_inside.wait()
-    running.code.interrupt(TaskTimeout)
+    running.call.interrupt(TaskTimeout)
 
     assert type(running.result()) is TaskTimeout

@@ -10,8 +10,8 @@ import pytest
 from django_pgqueue.exceptions import TaskTimeout
 from django_pgqueue.execution.soft_timeouts import call_with_soft_timeout
 from django_pgqueue.models import Job, JobAttempt
-from django_pgqueue.worker.slots.interrupter import Interrupter
-from django_pgqueue.worker.slots.main_thread import WAKE_SIGNAL, SignalState
+from django_pgqueue.worker.slots.stopping.interrupter import Interrupter
+from django_pgqueue.worker.slots.stopping.main_thread import WAKE_SIGNAL, SignalState
 from tests.support.app import process_tasks
 from tests.support.app.process_tasks import ignore_signals_and_sleep
 from tests.support.helpers import row, wait_until

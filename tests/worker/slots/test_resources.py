@@ -22,7 +22,7 @@ from django.utils import translation
 from django_pgqueue.core.errors import clear_frames
 from django_pgqueue.core.outcomes import Released, Succeeded
 from django_pgqueue.exceptions import TaskTimeout, TransactionLeftOpen
-from django_pgqueue.execution import finalizers, query_cancel
+from django_pgqueue.execution import leftover_generators, query_cancel
 from django_pgqueue.worker.slots import blocked_loop, monitor, threads
 from django_pgqueue.worker.slots.monitor import SlotMonitor
 from tests.support.app import tasks
@@ -48,7 +48,7 @@ def session_id():
 
 
 def test_a_session_that_is_still_in_use_is_ended_and_not_passed_on(make_slots, monkeypatch):
-    monkeypatch.setattr(finalizers, "BUSY_SECONDS", 0.01)
+    monkeypatch.setattr(leftover_generators, "BUSY_SECONDS", 0.01)
     slots = make_slots(1)
 
     def leave_it_locked():  # As a finalizer in another thread does, just before it sends CLOSE.
@@ -205,7 +205,7 @@ def test_a_call_in_the_task_s_own_loop_is_waited_for_after_a_second_interruption
     has_begun = threading.Event()
     job = submit(make_slots(2), lambda: asyncio.run(asyncio.to_thread(call)))
     assert has_begun.wait(PATIENCE_SECONDS)
-    code = job.resources.code
+    code = job.resources.call
     wait_until(lambda: is_in("select"))
     job.interrupt(TaskTimeout)
     wait_until(lambda: is_in("close") and is_in("select"), "asyncio.run() to wait for its pool")
@@ -219,7 +219,7 @@ def test_a_call_in_the_task_s_own_loop_is_waited_for_after_a_second_interruption
 
 def test_an_attempt_does_not_end_before_its_programs_have_been_looked_for(make_slots, monkeypatch):
     job, seen = submit(make_slots(2), spin), []
-    code = wait_until(lambda: job.code)
+    code = wait_until(lambda: job.call)
     wait_until(lambda: code.is_in_user_code)
 
     def stop_calls_slowly(*args):

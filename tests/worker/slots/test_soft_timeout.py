@@ -14,7 +14,7 @@ from django_pgqueue.core.outcomes import Retried, Succeeded
 from django_pgqueue.execution.current import current
 from django_pgqueue.execution.soft_timeouts import call_with_soft_timeout
 from django_pgqueue.models import Job
-from django_pgqueue.worker.slots.interrupter import Interrupter
+from django_pgqueue.worker.slots.stopping.interrupter import Interrupter
 from tests.support.app import tasks
 from tests.support.app.models import Mark
 from tests.support.helpers import here, job_trigger, wait_for_sleeper, wait_until

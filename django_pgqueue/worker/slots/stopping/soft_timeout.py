@@ -20,8 +20,7 @@ import psycopg
 from django_pgqueue.core import clock
 from django_pgqueue.db.base import outermost_execute_wrapper
 from django_pgqueue.execution.connections import thread_wrappers
-
-from .interruption import SyncCall
+from django_pgqueue.worker.slots.interruption import InterruptibleCall
 
 RETRY_SECONDS = 0.1
 
@@ -33,11 +32,11 @@ _thread = threading.local()  # Its `soft_timeout` attribute is the one whose fun
 
 
 class SoftTimeout:
-    """Raises *exception_class* in the task of *code*. The interrupter calls `expire` at the monotonic time *at*."""
+    """Raises *exception_class* in the task of *call*. The interrupter calls `expire` at the monotonic time *at*."""
 
-    def __init__(self, code: SyncCall, seconds: float, exception_class: type[BaseException]) -> None:
+    def __init__(self, call: InterruptibleCall, seconds: float, exception_class: type[BaseException]) -> None:
         self.at = clock.now() + seconds
-        self._code = code
+        self._call = call
         self._exception_class = exception_class
         self._lock = threading.RLock()  # Guards the following, and delays the task's next query during a cancellation.
         self._is_armed = False
@@ -58,18 +57,18 @@ class SoftTimeout:
             _thread.soft_timeout = self
             for wrapper in thread_wrappers():
                 stack.enter_context(outermost_execute_wrapper(wrapper, self._execute))
-            return self._code.call_and_finalize(start, self._disarm)
+            return self._call.call_and_finalize(start, self._disarm)
 
     def expire(self) -> None:
         """Raise the exception, or move *at* to try again. This may block for several seconds to cancel a statement."""
         with self._lock:
-            if self._is_armed and self._code.is_in_user_code:
+            if self._is_armed and self._call.is_in_user_code:
                 if self._is_in_query or self._waits_for is not None:
                     self._is_overdue = True
                     if self._waits_for not in _TRANSACTION_ENDS:
-                        self._code.cancel_statements()
+                        self._call.cancel_statements()
                 else:
-                    self._is_armed = not self._code.raise_softly(self._exception_class)
+                    self._is_armed = not self._call.raise_softly(self._exception_class)
                     if not self._is_armed:
                         self.at = inf
             if self.at < inf:
@@ -111,7 +110,7 @@ class SoftTimeout:
                 self._waits_for = None
 
     def _raise_if_overdue(self) -> None:
-        if self._is_armed and self._is_overdue and self._code.is_in_user_code and not self._code.reason:
+        if self._is_armed and self._is_overdue and self._call.is_in_user_code and not self._call.reason:
             self._is_armed, self.at = False, inf
             raise self._exception_class
 

@@ -15,10 +15,9 @@ from dataclasses import dataclass
 from types import FrameType
 from typing import Any
 
-from django_pgqueue.execution.connection_limit import borrower
-
-from .interruption import AsyncCall, SyncCall
-from .threads import PoolThread
+from django_pgqueue.execution.current import current_resources
+from django_pgqueue.worker.slots.interruption import CancellableCall, InterruptibleCall
+from django_pgqueue.worker.slots.threads import PoolThread
 
 
 @dataclass(slots=True, eq=False)
@@ -43,9 +42,9 @@ class ForeignCall:
         return _work_of(sys._current_frames().get(self.runner.ident or 0)) if self.runner.is_alive() else None
 
 
-def find_calls(owner: object, code: SyncCall | AsyncCall) -> Iterator[ForeignCall]:
+def find_calls(owner: object, code: InterruptibleCall | CancellableCall) -> Iterator[ForeignCall]:
     """Yield the calls that *owner* has given to anyio, and those for which a sync task's *code* is waiting."""
-    awaited = set(_awaited_by(code)) if isinstance(code, SyncCall) else set()
+    awaited = set(_awaited_by(code)) if isinstance(code, InterruptibleCall) else set()
     tops = sys._current_frames()
     for thread in threading.enumerate():
         if isinstance(thread, PoolThread):
@@ -53,7 +52,11 @@ def find_calls(owner: object, code: SyncCall | AsyncCall) -> Iterator[ForeignCal
         work = _work_of(tops.get(thread.ident or 0))
         if thread in awaited:
             yield ForeignCall(thread)
-        elif (work.get(borrower) is owner) if isinstance(work, Context) else (work is not None and work in awaited):
+        elif (
+            (work.get(current_resources) is owner)
+            if isinstance(work, Context)
+            else (work is not None and work in awaited)
+        ):
             yield ForeignCall(thread, work)
 
 
@@ -69,7 +72,7 @@ def _work_of(top: FrameType | None) -> Future[Any] | Context | None:
     return work if isinstance(work, Future | Context) else None
 
 
-def _awaited_by(code: SyncCall) -> Iterator[object]:
+def _awaited_by(code: InterruptibleCall) -> Iterator[object]:
     """Yield the futures and threads for which a sync task is waiting."""
     for frame, _line in code.frames():
         if frame.f_code.co_qualname in ("Future.result", "Future.exception", "Thread.join"):

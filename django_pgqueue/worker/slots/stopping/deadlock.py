@@ -18,9 +18,8 @@ from pathlib import Path
 from django_pgqueue import registry
 from django_pgqueue.core import clock
 from django_pgqueue.execution.attempt import is_awaitable
-
-from .interruption import AsyncCall
-from .job import InFlightJob
+from django_pgqueue.worker.slots.interruption import CancellableCall
+from django_pgqueue.worker.slots.job import InFlightJob
 
 logger = logging.getLogger("django_pgqueue")
 
@@ -68,9 +67,9 @@ class DeadlockDetector:
 
 def _may_be_in_event_loop(job: InFlightJob) -> bool:
     """Async middleware may be waiting before it calls the task."""
-    if job.code is None and (task := registry.already_found(job.row.task_path)) is not None:
+    if job.call is None and (task := registry.already_found(job.row.task_path)) is not None:
         return is_awaitable(task, job.row.backend)
-    return isinstance(job.code, AsyncCall)
+    return isinstance(job.call, CancellableCall)
 
 
 def _lock_waits(*, with_event_loop: bool) -> dict[str, str] | None:

@@ -11,11 +11,10 @@ from math import inf
 
 from django_pgqueue.core import clock
 from django_pgqueue.exceptions import Interruption, TaskTimeout
+from django_pgqueue.worker.slots.interruption import REPEAT_SECONDS
+from django_pgqueue.worker.slots.job import InFlightJob
+from django_pgqueue.worker.slots.resources import POLL_SECONDS
 from django_pgqueue.worker.threads import RestartingThread
-
-from .interruption import REPEAT_SECONDS
-from .job import InFlightJob
-from .resources import POLL_SECONDS
 
 STARTUP_POLL_SECONDS = 0.1  # The polling interval for a job to interrupt whose task has not been called yet.
 STOP_SECONDS = 1.0  # If the thread is blocked, the child must still end its programs before it is killed.
@@ -73,7 +72,7 @@ class Interrupter(RestartingThread):
             if (soft_timeout := job.soft_timeout) is not None and soft_timeout.at <= clock.now():
                 soft_timeout.expire()
             reason, at = self._reason_and_time(job)
-            if reason is None or job.code is None or job.is_finalizing or self._is_stopping:
+            if reason is None or job.call is None or job.is_finalizing or self._is_stopping:
                 continue
             at = self._interrupt_at.setdefault(job, at)
             if at <= clock.now():

@@ -1,0 +1,1 @@
+"""Stopping an attempt."""
