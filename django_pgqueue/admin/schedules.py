@@ -157,7 +157,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
         changed = form.changed_data if change else form.cleaned_data
         values = {name: form.cleaned_data[name] for name in changed} | form.derived
         obj._state.db = self.database
-        if form.changed_data or not change:  # a write makes the workers plan the next run again
+        if form.changed_data or not change:
             obj.write(**values)
         if step := obj.timing.misleading_step:
             text = gettext(

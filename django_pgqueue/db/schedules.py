@@ -22,11 +22,11 @@ from .job_columns import ON_KEY_CONFLICT_SQL, REQUIRED, new_row
 from .notifications import NOTIFY, notify_queues_sql
 from .workers import IS_ALIVE
 
-# Runs once per second, so it must be cheap. The first column changes whenever a definition does. The second changes
-# when a worker starts, stops or changes its declaration.
+# Runs once per second, so it must be cheap. The first column changes whenever a schedule needs reconciling. The second
+# changes when a worker starts, stops or changes its declaration.
 POLL_SQL = f"""
 SELECT (
-           SELECT count(*) || ' ' || COALESCE(sum(hashtext(id || ' ' || changed_at)), 0)
+           SELECT count(*) || ' ' || COALESCE(sum(hashtext(id || ' ' || name || ' ' || changed_at)), 0)
              FROM django_pgqueue_schedule
             WHERE backend = %(backend)s
        ),
@@ -176,8 +176,8 @@ SELECT schedule_id
    FOR NO KEY UPDATE SKIP LOCKED
 """
 
-# `planned_for` differs if the schedule was enabled, disabled, edited or replaced after its next tick was planned. That
-# tick is then planned again instead of being enqueued.
+# `planned_for` differs if the schedule was enabled, disabled, replaced or given another timing after its next tick
+# was planned. That tick is then planned again instead of being enqueued.
 DUE_SQL = """
 SELECT schedule.id, name, fingerprint, expression, every_seconds, time_zone, missed, next_at, clock_timestamp(),
        overlap AND keys ->> 'job_key' IS NULL

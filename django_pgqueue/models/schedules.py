@@ -36,7 +36,8 @@ class Schedule(models.Model):
     """
     The effective definition of a periodic task, declared in code or created in the admin.
 
-    The time of the next run is in its `ScheduleProgress`. Workers detect a changed definition by *changed_at*.
+    The time of the next run is in its `ScheduleProgress`. Workers plan it again when *changed_at* changes, which a
+    trigger decides (``sql/schedules_1.sql``).
     """
 
     id = models.BigAutoField(_("id"), primary_key=True)
@@ -105,6 +106,10 @@ class Schedule(models.Model):
 
     def __str__(self) -> str:
         return self.name
+
+    def save(self, *args: Any, **kwargs: Any) -> None:
+        super().save(*args, **kwargs)
+        self.refresh_from_db(using=self._state.db, fields=["changed_at"])  # for `next_runs`
 
     @classmethod
     def for_task(
@@ -185,12 +190,11 @@ class Schedule(models.Model):
 
     @alters_data
     def write(self, **values: Any) -> None:
-        """Save only *values*, which preserves concurrent changes to other fields. Workers then replan the next run."""
+        """Save only *values*, which preserves concurrent changes to other fields."""
         for name, value in values.items():
             setattr(self, name, value)
-        self.changed_at = ClockTimestamp()
+        self.changed_at = ClockTimestamp()  # in case the trigger's migration hasn't run yet
         self.save(using=database_of(self), update_fields=None if self._state.adding else [*values, "changed_at"])
-        self.refresh_from_db(using=self._state.db, fields=["changed_at"])
 
     @alters_data
     def run_now(self) -> Inserted:

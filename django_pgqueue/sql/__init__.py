@@ -18,6 +18,7 @@ CURRENT = (
     "expiry_1",
     "enqueue_2",
     "pruning_1",
+    "schedules_1",
     "views_3",
     "cancelled_view_1",
 )

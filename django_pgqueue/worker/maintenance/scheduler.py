@@ -47,6 +47,7 @@ LOCKED_PAUSE_SECONDS = 5.0  # before retrying a job whose key was locked
 TICK_BATCH_SIZE = 50  # per transaction, during which no leases are renewed
 LATE = timedelta(minutes=1)  # a tick that is handled later than this counts as missed
 MAX_BACKFILL = timedelta(days=1)  # how far back missed="all" goes
+LONGEST_TRANSACTION = timedelta(hours=1)  # that changes a schedule
 
 
 class Changes(NamedTuple):
@@ -275,10 +276,12 @@ def _needs_plan(state: ScheduleState) -> bool:
 
 
 def _next_tick(state: ScheduleState) -> datetime:
-    """Return the first tick since the schedule changed or, if it stopped without a change, since its last tick."""
-    if state.planned_for == state.changed_at and state.last_at is not None:
-        return _timing(state).next(max(state.changed_at, state.last_at))
-    return _timing(state).next(state.changed_at)
+    """Return the first tick since the schedule changed, except for those that have been handled since."""
+    since, last = state.changed_at, state.last_at
+    # Ticks continue until a change commits. A much later one comes from a wrong clock, and a change overrides it.
+    if last is not None and (state.planned_for == since or last < since + LONGEST_TRANSACTION):
+        since = max(since, last)
+    return _timing(state).next(since)
 
 
 def _timing(row: ScheduleState | Adopted | Due) -> Timing:
