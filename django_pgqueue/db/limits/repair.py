@@ -65,6 +65,9 @@ SELECT name,
 """
 
 # Restart groups that are stopped by a job that was deleted, or is no longer failed or held.
+#
+# The row comparison and num_nonnulls() leave the planner only the index of all checks by group. With plain conditions
+# and statistics from a time without stopped groups, it reads a whole partial index for each group.
 RESTART_SQL = f"""
 UPDATE django_pgqueue_lanecall
    SET due_at = clock_timestamp()
@@ -74,9 +77,9 @@ UPDATE django_pgqueue_lanecall
          CROSS JOIN LATERAL (
                 SELECT id
                   FROM django_pgqueue_lanecall AS call
-                 WHERE call.lane BETWEEN name AND name AND claim_version IS NOT NULL AND due_at > '{FAR_FUTURE}'
+                 WHERE (call.lane, due_at) > (name, '{FAR_FUTURE}') AND call.lane <= name
+                   AND num_nonnulls(claim_version) = 1
                    AND (SELECT status IN ('failed', 'held') FROM django_pgqueue_job WHERE id = call.job_id) IS NOT TRUE
-                 ORDER BY call.lane, due_at  -- as in `state.has_check`
                    FOR NO KEY UPDATE SKIP LOCKED
              ) AS stop
      ))

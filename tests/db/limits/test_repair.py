@@ -165,18 +165,18 @@ class TestBacklog:
         monkeypatch.setattr(scans, "SCANS", [partial(measured, scan) for scan in scans.SCANS])
         return touched
 
-    @pytest.mark.parametrize("is_analyzed", [False, True])
-    def test_each_step_touches_few_rows_and_the_pass_finds_the_last(self, repair, touched, is_analyzed):
+    @pytest.mark.parametrize("statistics", ["stale", "current"])
+    def test_each_step_touches_few_rows_and_the_pass_finds_the_last(self, repair, touched, statistics):
+        tables = ", ".join(each._meta.db_table for each in (Job, LaneCall, LaneFloor, LaneOffer, DeferredCall))
+        enqueue_in(distinct(20))
+        here(f"ANALYZE {tables}; TRUNCATE {tables} CASCADE")
         with without_triggers():
             enqueue_in(distinct(self.COUNT))
             Job.objects.filter(pk=enqueue()).update(status="failed", finished_at=timezone.now())
             here(self.ROWS_SQL)
             Job.objects.filter(pk__in=enqueue_jobs(5 * self.BATCH)).update(status="blocked")
-        if is_analyzed:
-            here(
-                "ANALYZE "
-                + ", ".join(each._meta.db_table for each in (Job, LaneCall, LaneFloor, LaneOffer, DeferredCall))
-            )
+        if statistics == "current":
+            here(f"ANALYZE {tables}")
 
         log = repair()
 
