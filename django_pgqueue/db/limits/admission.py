@@ -49,6 +49,9 @@ REFUSED_SECONDS = 10.0
 SESSION_WILL_CHECK_SQL = "SET django_pgqueue.looks = 'on'"
 TRANSACTION_WILL_CHECK_SQL = "SET LOCAL django_pgqueue.looks = 'on'"
 
+# Delete the due checks and try to lock their groups. The checks of a group that another worker has locked are put back.
+# A group's scan cursor is deleted if a check announces a job before it. The result is a `_Taken`.
+#
 # When checks have piled up, the newest are taken too, so that a new job or the next job of an ordered group doesn't
 # wait for the whole backlog.
 #
@@ -167,19 +170,23 @@ UPDATE django_pgqueue_job
 RETURNING queue_name, priority, date_part('epoch', available_at), id, lane, admission IS NOT NULL
 """
 
-# LAST_RANK, which no priority maps to, means that the group has gained capacity.
-CHECK_AGAIN_SQL = """
+# A check with LAST_RANK means that the group has gained capacity. Both ranks sort after every job, so these checks
+# never delete a scan cursor.
+CHECK_AGAIN_SQL = f"""
 INSERT INTO django_pgqueue_lanecall (lane, due_at, rank)
-SELECT lane, COALESCE(to_timestamp(at), clock_timestamp() + make_interval(secs => delay)), 32767 + has_room::int
+SELECT lane, COALESCE(to_timestamp(at), clock_timestamp() + make_interval(secs => delay)),
+       CASE WHEN has_room THEN {LAST_RANK} ELSE {LAST_RANK - 1} END
   FROM unnest(%(groups)s::text[], %(delays)s::float8[], %(times)s::float8[], %(rooms)s::bool[])
            AS again(lane, delay, at, has_room)
 """
 
 # An index keeps the entries of finished jobs until vacuum removes them, and a long transaction holds vacuum back. A
-# busy group therefore gets a scan cursor (a row of django_pgqueue_lanefloor), set under the group's lock. A job that
-# arrives before the cursor requests a check with its position, which deletes the cursor. Until then the
-# job is only overtaken. An admitted job must be counted at all times, so whatever puts one before the cursor deletes
-# the cursor under the group's lock: `_Checker._admit`, and the trigger in sql/lane_cursors_1.sql.
+# busy group therefore gets a scan cursor (a row of django_pgqueue_lanefloor), before which `state` reads no jobs.
+#
+# A blocked job that arrives before the cursor requests a check with its position, which deletes the cursor. Until then,
+# other jobs may overtake it. An admitted job before the cursor would not be counted, and the limit could be exceeded.
+# Whatever puts one there therefore deletes the cursor at once, under the group's lock: `_Checker._admit`, and the
+# trigger in sql/lane_cursors_1.sql.
 SET_CURSOR_SQL = f"""
 INSERT INTO django_pgqueue_lanefloor (lane, rank, job_id)
 SELECT name, first.rank, first.id
@@ -218,6 +225,27 @@ UPDATE django_pgqueue_lanecall
  WHERE is_start
    AND due_at > clock_timestamp()
 """
+
+
+class _Taken(NamedTuple):
+    """The result of TAKE_SQL. Times are Unix timestamps by the database clock."""
+
+    groups: list[str] | None  # those that this transaction has locked
+    freed_at: list[float | None] | None  # when each last gained capacity, if it did
+    has_busy_group: bool | None  # whether another transaction has locked a group
+    backlog_since: float | None
+    scan_seconds: float
+    dependencies_position: int
+    unused: bool  # the column that calls set_config()
+
+
+class _NextCheck(NamedTuple):
+    """A check of *group* that is due after *delay* seconds, or *at* a Unix time."""
+
+    group: str
+    has_room: bool
+    delay: float | None = None
+    at: float | None = None
 
 
 class Admitted(NamedTuple):
@@ -266,16 +294,16 @@ def admit(
     If the caller *expects_groups*, their state is requested along with the checks. That saves a round trip, or wastes a
     statement if the expectation was wrong.
     """
-    taken = defer(connection, TAKE_SQL, {"since": since, "limit": CHECK_BATCH_SIZE})
+    read_taken = defer(connection, TAKE_SQL, {"since": since, "limit": CHECK_BATCH_SIZE})
     read_state = state.defer_read(connection) if expects_groups else None
-    [(names, freed_at, has_locked_group, backlog_since, scan_seconds, position, _)] = taken()
-    checker = _Checker(connection, dict(zip(names or (), freed_at or (), strict=True)), isolate_errors)
-    admission = checker.run(read_state, position)
-    admission.scan_seconds = scan_seconds
-    if has_locked_group:
+    [taken] = map(_Taken._make, read_taken())
+    freed_at = dict(zip(taken.groups or (), taken.freed_at or (), strict=True))
+    admission = _Checker(connection, freed_at, isolate_errors).run(read_state, taken.dependencies_position)
+    admission.scan_seconds = taken.scan_seconds
+    if taken.has_busy_group:
         admission.next_check_in = min(admission.next_check_in, LOCKED_GROUP_SECONDS)
-    if backlog_since is not None:
-        admission.backlog_since, admission.next_check_in = backlog_since, 0.0
+    if taken.backlog_since is not None:
+        admission.backlog_since, admission.next_check_in = taken.backlog_since, 0.0
     return admission
 
 
@@ -289,7 +317,7 @@ class _Checker:
         self._freed_at = freed_at
         self._isolate_errors = isolate_errors
         self._admission = Admission()
-        self._locked: set[int] = set()
+        self._locked: set[int] = set()  # jobs that could not be admitted, because their rows are locked or changed
         self._delays: dict[str, float] = {}  # seconds until a group's next check
         self._recheck_at: dict[str, float] = {}  # time of a group's next check, by the database clock
 
@@ -306,7 +334,8 @@ class _Checker:
             self._check_dependencies(position)
         self._admission.has_only_groups = 0 < len(groups) == len(self._freed_at)
         for number in range(MAX_PASSES):
-            if read_state and number == 0 and self._admission.has_only_groups:  # other checks may change the state
+            # Deferred calls and dependency checks can add jobs to a group, which outdates the state that was read.
+            if read_state and number == 0 and self._admission.has_only_groups:
                 groups = self._pass(read_state())
             elif groups:
                 groups = self._pass(state.read(self._connection, groups, self._locked))
@@ -315,30 +344,41 @@ class _Checker:
         return self._admission
 
     def _resolve_deferred(self, names: Sequence[str]) -> None:
+        if not names:
+            return
         ids = [int(name.removeprefix(deferred_calls.PREFIX)) for name in names]
-        for call_id, error in deferred_calls.resolve(self._connection, ids).items() if ids else ():
+        for call_id, error in deferred_calls.resolve(self._connection, ids).items():
             self._delays[f"{deferred_calls.PREFIX}{call_id}"] = REFUSED_SECONDS if error else LOCKED_JOB_SECONDS
             if error:
                 self._admission.refused[call_id] = error
 
     def _check_dependencies(self, position: int) -> None:
-        name = dependency_checks.GROUP
         result = dependency_checks.run(self._connection, position, isolate_errors=self._isolate_errors)
         self._admission.refused |= result.refused
-        self._admission.jobs += [Admitted(*job[:4], name, False) for job in result.released if not job.has_group]
-        if any(job.has_group for job in result.released):
-            self._admission.next_check_in = 0.0  # the trigger requests a check
-        if result.has_more or result.was_locked or result.refused:
-            delay = 0.0 if result.has_more else LOCKED_JOB_SECONDS if result.was_locked else REFUSED_SECONDS
-            dependency_checks.resume(self._connection, result.position, delay)
-            self._admission.next_check_in = min(self._admission.next_check_in, delay)
+        for job in result.released:
+            if job.has_group:
+                self._admission.next_check_in = 0.0  # joining its group has requested a check that is due now
+            else:
+                group = dependency_checks.GROUP
+                admitted = Admitted(job.queue_name, job.priority, job.available_at, job.id, group, is_express=False)
+                self._admission.jobs.append(admitted)
+        if result.has_more:
+            delay = 0.0
+        elif result.was_locked:
+            delay = LOCKED_JOB_SECONDS
+        elif result.refused:
+            delay = REFUSED_SECONDS
+        else:
+            return
+        dependency_checks.resume(self._connection, result.position, delay)
+        self._admission.next_check_in = min(self._admission.next_check_in, delay)
 
     def _pass(self, snapshots: Sequence[state.Snapshot]) -> list[str]:
         """Decide for the groups in *snapshots* and write the decisions. Return the groups that need another pass."""
         again = self._promote_scheduled([each.state.name for each in snapshots if each.has_due_scheduled])
         decisions = {each.state.name: decide(each.state) for each in snapshots if each.state.name not in again}
         self._recheck_at |= {each.state.name: each.recheck_at for each in snapshots if each.recheck_at is not None}
-        # While a due scheduled job is locked, it's unknown which job of an ordered group comes first.
+        # A due job that wasn't promoted is locked. It may come first, so an ordered group admits nothing for now.
         for each in snapshots:
             if each.has_due_scheduled and each.state.name not in again:
                 self._delays[each.state.name] = LOCKED_JOB_SECONDS
@@ -346,6 +386,7 @@ class _Checker:
                     del decisions[each.state.name]
         self._make_offers(decisions)
         revoked = self._revoke(decisions)
+        # A job that couldn't be revoked still uses the capacity that was meant for another.
         ready = {lane: each for lane, each in decisions.items() if all(job.id in revoked for job in each.revoke)}
         self._delays |= dict.fromkeys(decisions.keys() - ready.keys(), LOCKED_JOB_SECONDS)
         return [*again, *self._admit(ready)]
@@ -365,7 +406,7 @@ class _Checker:
 
         groups = [lane for lane, each in decisions.items() if each.revoke]
         if groups:
-            self._admission.next_check_in = 0.0  # the trigger requests a check
+            self._admission.next_check_in = 0.0  # blocking a job requests a check that is due now
         return {job_id for (job_id,) in self._write(REVOKE_SQL, groups, parameters)}
 
     def _admit(self, decisions: dict[str, Decision]) -> list[str]:
@@ -377,9 +418,10 @@ class _Checker:
             return {"ids": list(versions), "versions": json.dumps(versions), "rooms": json.dumps(freed_at)}
 
         rows = self._write(ADMIT_SQL, [lane for lane, each in decisions.items() if each.admit], parameters, decisions)
-        self._admission.jobs += map(Admitted._make, rows)
-        admitted = {row[3] for row in rows}
-        # Only these jobs are found wherever the cursor is.
+        jobs = [Admitted._make(row) for row in rows]
+        self._admission.jobs += jobs
+        admitted = {job.id for job in jobs}
+        # A job whose failure had stopped its group may lie before the scan cursor, where it would not be counted.
         if resumed := [lane for lane, each in decisions.items() if any(job.is_first for job in each.admit)]:
             change(self._connection, DELETE_CURSORS_SQL, {"groups": resumed})
         again = []
@@ -416,12 +458,19 @@ class _Checker:
         return rows
 
     def _request_checks(self) -> None:
-        checks: list[tuple[str, float | None, float | None, bool]] = []
-        checks += [(lane, delay, None, self._freed_at[lane] is not None) for lane, delay in self._delays.items()]
-        checks += [(lane, None, at, True) for lane, at in self._recheck_at.items()]
+        checks = [
+            _NextCheck(lane, has_room=self._freed_at[lane] is not None, delay=delay)
+            for lane, delay in self._delays.items()
+        ]
+        checks += [_NextCheck(lane, has_room=True, at=at) for lane, at in self._recheck_at.items()]
         if checks:
-            columns = zip(("groups", "delays", "times", "rooms"), map(list, zip(*checks, strict=True)), strict=True)
-            change(self._connection, CHECK_AGAIN_SQL, dict(columns))
+            parameters = {
+                "groups": [check.group for check in checks],
+                "delays": [check.delay for check in checks],
+                "times": [check.at for check in checks],
+                "rooms": [check.has_room for check in checks],
+            }
+            change(self._connection, CHECK_AGAIN_SQL, parameters)
             self._admission.next_check_in = min([self._admission.next_check_in, *self._delays.values()])
 
 
@@ -437,4 +486,6 @@ def notify_workers(connection: Connection, jobs: Sequence[Admitted]) -> None:
 
 def expire_waits(connection: Connection) -> bool:
     """Expire all rate-limit windows and offers, for tests. Return whether there were any."""
-    return (change(connection, EXPIRE_STARTS_SQL, {}) > 0) | offers.expire(connection)
+    had_starts = change(connection, EXPIRE_STARTS_SQL, {}) > 0
+    had_offers = offers.expire(connection)
+    return had_starts or had_offers

@@ -56,7 +56,7 @@ SELECT count(*)
 # stalled.
 #
 # The index is read backwards, one row per group, because a group's pending and running jobs sort last. For most groups,
-# that one row proves progress. For the rest, the holder is found as in `state.STATE_SQL`.
+# that row is a recent job, so they aren't stalled. Only the others are searched for the job that uses their capacity.
 STALLED_SQL = f"""
 WITH RECURSIVE lane AS (
     (
@@ -216,5 +216,5 @@ def stalled_groups(connection: Connection, longer_than: float) -> tuple[list[Sta
     """
     parameters = {"longer_than": longer_than, "groups": MAX_SCANNED_GROUPS, "limit": MAX_REPORTED_GROUPS}
     rows = fetch(connection, STALLED_SQL, parameters)
-    groups = sorted(StalledGroup(*row) for row in rows if row[0] is not None)
+    groups = sorted(group for group in map(StalledGroup._make, rows) if group.name is not None)
     return groups, len(groups) < len(rows)

@@ -26,7 +26,8 @@ WITH made AS (
 {notify_queues_sql("made")}
 """
 
-# The oldest offer of each queue that the caller serves. This is a skip scan because a paused queue accumulates offers.
+# The oldest offer of each queue that the caller serves. A paused queue accumulates offers, so the recursion reads only
+# one index entry per queue.
 OLDEST_OFFERS_SQL = """
 WITH RECURSIVE oldest AS (
     (SELECT queue_name, made_at FROM django_pgqueue_laneoffer ORDER BY queue_name, made_at LIMIT 1)

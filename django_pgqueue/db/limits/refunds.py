@@ -28,7 +28,7 @@ def refund_sql(claims: str) -> str:
 
 
 # A job that is cancelled or deleted while running keeps its capacity reserved until its lease expires, or until its
-# worker runs this statement.
+# worker runs this statement. The upper bound spares the row with which a failed job stops its ordered group.
 FREE_RESERVED_SQL = f"""
 WITH vacated AS (
     UPDATE django_pgqueue_lanecall

@@ -35,8 +35,8 @@ SELECT (
        )
 """
 
-# The index is read backwards, one row per group, because a group's running and pending jobs sort last. That row shows
-# whether an ordered group has an admitted job.
+# A window of groups, and whether each may be missing a check. An ordered group with an admitted job needs none. Such a
+# job sorts last in its group, so reading the index backwards answers that with one row per group.
 GROUPS_SQL = f"""
 WITH RECURSIVE lane AS (
     (
@@ -157,7 +157,8 @@ WITH unblocked AS (
 SELECT id, (SELECT count(*) FROM notified) FROM unblocked
 """
 
-# A check for any call of a key enqueues the key's last call, so it doesn't matter if a window splits them.
+# Request a check for each free job key that has deferred calls and no check. The window may end in the middle of a
+# key's calls. That is harmless, because a check for any of them enqueues the last.
 DEFERRED_SQL = f"""
 WITH scanned AS MATERIALIZED (
     SELECT id, task_path, job_key FROM django_pgqueue_deferredcall WHERE id > %(after)s ORDER BY id LIMIT %(limit)s
@@ -181,8 +182,8 @@ WITH scanned AS MATERIALIZED (
 SELECT ARRAY(SELECT job_key FROM overdue), (SELECT id FROM scanned ORDER BY id OFFSET %(limit)s - 1)
 """
 
-# The window is a range of pages. While vacuum is held back, most rows are dead, and an index would skip any number of
-# them in one step.
+# The window is a range of the table's pages. While vacuum is held back, most rows are dead, and an index scan could
+# read any number of them before it reaches its LIMIT.
 DEPENDENCIES_SQL = """
 WITH pending AS MATERIALIZED (
     SELECT created_at FROM django_pgqueue_dependencycheck WHERE ctid >= %(start)s::tid AND ctid < %(end)s::tid
@@ -252,19 +253,21 @@ def repair_groups(connection: Connection, before: str | None, limit: int) -> Sca
     """Request a check for the groups that are stopped for no reason, or are missing one."""
     sql = GROUPS_SQL.format(before="true" if before is None else "lane < %(before)s")
     rows = fetch(connection, sql, {"before": before, "limit": limit})
-    stopped = fetch(connection, RESTART_SQL, {"groups": [name for name, _ in rows]}) if rows else []
+    groups = [name for name, _ in rows]
+    stopped = fetch(connection, RESTART_SQL, {"groups": groups}) if groups else []
     suspect = [name for name, is_suspect in rows if is_suspect]
     snapshots = state.read(connection, suspect, finds_checks=True) if suspect else []
     unchecked = [snapshot.state.name for snapshot in snapshots if _needs_check(snapshot)]
     request_checks(connection, unchecked)
-    return Scanned(rows[-1][0] if len(rows) == limit else None, unchecked, [name for (name,) in stopped])
+    return Scanned(groups[-1] if len(groups) == limit else None, unchecked, [name for (name,) in stopped])
 
 
 def _needs_check(snapshot: state.Snapshot) -> bool:
     if snapshot.has_check:
         return False
     decision = decide(snapshot.state)
-    awaits_offer = bool(decision.revoke and snapshot.state.offers)  # accepting it will request the check
+    # If queues compete for the group, the worker that accepts an open offer will request the check.
+    awaits_offer = bool(decision.revoke and snapshot.state.offers)
     return snapshot.has_due_scheduled or bool(decision.offer) or (bool(decision.admit) and not awaits_offer)
 
 

@@ -2,7 +2,7 @@
 
 import json
 from collections.abc import Callable, Collection, Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from django_pgqueue.core.limits import FIRST_RANK, Candidate, GroupState, Offer
 from django_pgqueue.db.base import Connection, defer, fetch
@@ -17,7 +17,8 @@ def has_check(by: str) -> str:
     """
     Return the SQL condition that the group ``name`` has a check due no later than the expression *by*.
 
-    BETWEEN and the ORDER BY leave the planner a single index to choose.
+    With ``=`` instead of BETWEEN, the index of due times could also provide the order, and the planner might read the
+    checks of all groups from it.
     """
     return f"""(
            SELECT call.due_at <= {by}
@@ -28,8 +29,9 @@ def has_check(by: str) -> str:
        ) IS TRUE"""
 
 
-# Whether a pending job's admission can be revoked. In an ordered group it can't once the job has started or while it
-# isn't due, because later jobs would overtake a blocked job that isn't due (unless it is debounced).
+# Whether a pending job can be blocked again to make room for a more urgent one. In an ordered group, which has no
+# lane_limit, two kinds of job must stay admitted to keep their place: a retry, and a job that isn't due yet. A
+# debounced job is the exception, because it keeps its place even while it is blocked.
 IS_REVOCABLE = """admission IS DISTINCT FROM 'forced' AND (
     lane_limit IS NOT NULL
     OR started_at IS NULL AND (available_at <= clock_timestamp() OR if_exists IS NOT DISTINCT FROM 'debounce')
@@ -38,11 +40,7 @@ IS_REVOCABLE = """admission IS DISTINCT FROM 'forced' AND (
 _CANDIDATE = """id, xmin::text AS version, queue_name, priority, COALESCE(lane_place, id) AS place,
                    lane_limit, lane_rate, lane_seconds, lane_state IS NOT DISTINCT FROM 'first' AS is_first"""
 
-# `queues` is a backward skip scan, because dead index entries accumulate before each queue's first waiting job.
-#
-# Admitted jobs are selected by `state`, whose value the planner can't see. It therefore uses the group's index instead
-# of the index of all pending or all running jobs. With both states in one condition, PostgreSQL before 17 reads all of
-# the group's waiting jobs.
+# One row for each group that has a waiting job. The JSON arrays have the fields of the named tuples below.
 STATE_SQL = f"""
 WITH lane AS MATERIALIZED (
     SELECT name, (SELECT clock_timestamp()) AS now,
@@ -53,6 +51,8 @@ WITH lane AS MATERIALIZED (
       LEFT JOIN LATERAL (SELECT rank, job_id FROM django_pgqueue_lanefloor WHERE lane = name LIMIT 1) AS cursor ON true
 ), waiting AS MATERIALIZED (
     SELECT lane.*,
+           -- The queues that have waiting jobs, at one index lookup each. The scan runs backwards, because dead index
+           -- entries accumulate before the first waiting job of a queue.
            ARRAY(
                WITH RECURSIVE queue AS (
                    (
@@ -76,6 +76,7 @@ WITH lane AS MATERIALIZED (
                )
                TABLE queue
            ) AS queues,
+           -- Which other kinds of blocked job are due: one whose failure had stopped the group, or a scheduled one.
            ARRAY(
                SELECT state
                  FROM unnest(ARRAY['first', 'scheduled']) AS state
@@ -93,7 +94,7 @@ WITH lane AS MATERIALIZED (
 SELECT name, 'scheduled' = ANY(states),
        CASE WHEN (SELECT %(finds_checks)s::bool) THEN {has_check("now + interval '10 s'")} END,
        json_build_array(
-           admitted.groups, counted.kept, counted.starts, line.jobs, shorter.windows,
+           admitted.batches, counted.kept, counted.starts, line.jobs, shorter.windows,
            (
                SELECT json_agg(json_build_array(queue_name, priority, date_part('epoch', now - made_at)))
                  FROM django_pgqueue_laneoffer
@@ -101,12 +102,15 @@ SELECT name, 'scheduled' = ANY(states),
            )
        )::text
   FROM waiting
+ -- The pending and running jobs, in batches. The planner does not see the value of `state`, so it uses the
+ -- index of groups instead of those of all pending or running jobs. With both states in one condition, PostgreSQL
+ -- before 17 reads all waiting jobs of the group.
  CROSS JOIN LATERAL (
         SELECT COALESCE(sum(jobs), 0) AS jobs, COALESCE(sum(jobs) FILTER (WHERE state = 'pending'), 0) AS pending,
                json_agg(json_build_array(
                    state, jobs, CASE WHEN is_revocable THEN ids[GREATEST(jobs - {MAX_SWAPPED_JOBS} + 1, 1):] END, place,
                    queue_name, priority, lane_limit, lane_rate, lane_seconds, is_first
-               )) AS groups
+               )) AS batches
           FROM (
             SELECT state, is_revocable, queue_name, priority, lane_limit, lane_rate, lane_seconds, is_first,
                    count(*) AS jobs, array_agg(id) AS ids, min(place) AS place
@@ -124,12 +128,14 @@ SELECT name, 'scheduled' = ANY(states),
              GROUP BY state, is_revocable, queue_name, priority, lane_limit, lane_rate, lane_seconds, is_first
           ) AS alike
      ) AS admitted
+ -- The starts that count toward the rate, and the capacity kept by jobs that were cancelled or have stopped the group.
  CROSS JOIN LATERAL (
         SELECT count(claim_version) AS kept, count(*) FILTER (WHERE is_start) AS starts,
                max(due_at - started_at) FILTER (WHERE is_start) AS longest_period
           FROM django_pgqueue_lanecall
          WHERE lane = name AND due_at > now AND (is_start OR claim_version IS NOT NULL)
      ) AS counted
+ -- The first waiting jobs of each queue. `wanted` is how many could fit or displace an admitted job, plus one.
  CROSS JOIN LATERAL (
         SELECT json_agg(json_build_array(
                    id, version, queue_name, priority, place, lane_limit, lane_rate, lane_seconds, is_first, wanted
@@ -170,6 +176,7 @@ SELECT name, 'scheduled' = ANY(states),
                AND COALESCE(lane, '') = name AND status = 'blocked' AND lane_state = 'first' AND available_at <= now
           ) AS job
      ) AS line
+ -- If a deploy has shortened the period of the rate, the starts within the new period.
  CROSS JOIN LATERAL (
         SELECT json_agg(json_build_array(seconds, recent.starts, date_part('epoch', first_at) + seconds)) AS windows
           FROM (SELECT DISTINCT unnest(periods) AS seconds) AS period
@@ -182,6 +189,55 @@ SELECT name, 'scheduled' = ANY(states),
      ) AS shorter
  WHERE queues <> '{{}}' OR states <> '{{}}'
 """
+
+
+class _Details(NamedTuple):
+    """The last column of STATE_SQL. A list without items is ``None``."""
+
+    admitted: list[list] | None
+    kept: int
+    starts: int
+    waiting: list[list] | None
+    windows: list[list] | None
+    offers: list[list] | None
+
+
+class _AdmittedBatch(NamedTuple):
+    """Admitted jobs with the same status, queue, priority and limits. Those in *revocable_ids* can be displaced."""
+
+    status: str
+    job_count: int
+    revocable_ids: list[int] | None
+    place: int
+    queue_name: str
+    priority: int
+    limit: int | None
+    rate: int | None
+    seconds: float | None
+    is_first: bool
+
+
+class _WaitingJob(NamedTuple):
+    """A blocked job. Up to *wanted* jobs were read from its queue; it is ``None`` for a job that *is_first*."""
+
+    id: int
+    version: str
+    queue_name: str
+    priority: int
+    place: int
+    limit: int | None
+    rate: int | None
+    seconds: float | None
+    is_first: bool
+    wanted: int | None
+
+
+class _Window(NamedTuple):
+    """The number of *starts* in the last *seconds*, and the Unix time at which the first of them expires."""
+
+    seconds: float
+    starts: int
+    first_expires_at: float | None
 
 
 class Snapshot(NamedTuple):
@@ -217,27 +273,58 @@ def defer_read(connection: Connection) -> Callable[[], list[Snapshot]]:
 
 
 def _snapshots(rows: list[tuple]) -> list[Snapshot]:
-    return [_snapshot(name, has_due, has_check, *json.loads(state)) for name, has_due, has_check, state in rows]
+    snapshots = []
+    for name, has_due_scheduled, has_check, text in rows:
+        details = _Details._make(json.loads(text))
+        windows = [_Window._make(each) for each in details.windows or ()]
+        expiries = [window.first_expires_at for window in windows if window.first_expires_at is not None]
+        state = _group_state(name, details, windows)
+        snapshots.append(Snapshot(state, has_due_scheduled, has_check, recheck_at=min(expiries, default=None)))
+    return snapshots
 
 
-def _snapshot(
-    name: str, has_due: bool, has_check: bool, groups: Any, kept: int, starts: int, jobs: Any, windows: Any, offers: Any
-) -> Snapshot:
+def _group_state(name: str, details: _Details, windows: list[_Window]) -> GroupState:
     candidates: list[Candidate] = []
-    state = GroupState(name, candidates, taken=kept, starts=starts, offers=[Offer(*offer) for offer in offers or ()])
-    for status, count, revocable, place, queue_name, priority, limit, rate, seconds, is_first in groups or ():
-        for job_id in revocable or ():
-            job = Candidate(job_id, "", queue_name, priority, place, limit, rate, seconds, is_first, is_admitted=True)
-            candidates.append(job)
-        if others := count - len(revocable or ()):
-            state.taken += others
-            state.unstarted += others if status == "pending" else 0
-            state.min_limit = min(state.min_limit, limit or 1)
+    waiting = [_WaitingJob._make(each) for each in details.waiting or ()]
+    state = GroupState(
+        name,
+        candidates,
+        taken=details.kept,
+        starts=details.starts,
+        recent_starts={window.seconds: window.starts for window in windows},
+        offers=[Offer._make(each) for each in details.offers or ()],
+        truncated=_truncated_queues(waiting),
+    )
+    for batch in map(_AdmittedBatch._make, details.admitted or ()):
+        revocable_ids = batch.revocable_ids or ()
+        candidates += [_candidate(job_id, "", batch, is_admitted=True) for job_id in revocable_ids]
+        if staying := batch.job_count - len(revocable_ids):
+            state.taken += staying
+            state.unstarted += staying if batch.status == "pending" else 0
+            state.min_limit = min(state.min_limit, batch.limit or 1)
+    candidates += [_candidate(job.id, job.version, job, is_admitted=False) for job in waiting]
+    return state
+
+
+def _truncated_queues(waiting: list[_WaitingJob]) -> list[str]:
+    """Return the queues that had as many jobs as were wanted, and so may have more."""
     unread: dict[str, int] = {}
-    for *columns, wanted in jobs or ():
-        candidates.append(job := Candidate._make([*columns, False]))
-        if wanted is not None:
-            unread[job.queue_name] = unread.get(job.queue_name, wanted) - 1
-    state.truncated = [queue_name for queue_name, count in unread.items() if count == 0]
-    state.recent_starts = {seconds: count for seconds, count, _ in windows or ()}
-    return Snapshot(state, has_due, has_check, min((at for *_, at in windows or () if at is not None), default=None))
+    for job in waiting:
+        if job.wanted is not None:
+            unread[job.queue_name] = unread.get(job.queue_name, job.wanted) - 1
+    return [queue_name for queue_name, count in unread.items() if count == 0]
+
+
+def _candidate(job_id: int, version: str, job: _AdmittedBatch | _WaitingJob, *, is_admitted: bool) -> Candidate:
+    return Candidate(
+        job_id,
+        version,
+        job.queue_name,
+        job.priority,
+        job.place,
+        job.limit,
+        job.rate,
+        job.seconds,
+        job.is_first,
+        is_admitted,
+    )

@@ -81,8 +81,10 @@ READ_SQL = f"""
 SELECT {_COLUMNS} FROM django_pgqueue_job WHERE id = ANY(%(ids)s::bigint[]) AND finished_at IS NULL
 """
 
-# An admitted job must be admitted again, unless an operator forced its start or it is a retry in an ordered group. Such
-# a retry may have been postponed to the end of the old rate's window; the trigger postpones it again if necessary.
+# Store the new group and limits. A pending job is blocked until it fits them, unless an operator forced its start or it
+# is a retry in an ordered group. If such a retry was waiting for the old rate, it becomes due now, and the trigger
+# postpones it as the new rate requires. A running job that changes its group gets the admission 'none', so that the new
+# group has to admit its retry.
 UPDATE_SQL = f"""
 WITH updated AS (
     UPDATE django_pgqueue_job AS job
@@ -154,9 +156,14 @@ def rate_limited(connection: Connection, after: str, limit: int) -> tuple[list[L
 
     Also return the last of these groups, or ``None`` if there are no more.
     """
-    rows = fetch(connection, RATE_LIMITED_SQL, {"after": after, "limit": limit})
-    jobs = [_live_job(row[2:]) for row in rows if row[2] is not None]
-    return jobs, rows[-1][0] if rows and rows[-1][1] == limit else None
+    jobs = []
+    last_group = None
+    for name, position, job_id, *columns in fetch(connection, RATE_LIMITED_SQL, {"after": after, "limit": limit}):
+        if job_id is not None:
+            jobs.append(_live_job([job_id, *columns]))
+        if position == limit:
+            last_group = name
+    return jobs, last_group
 
 
 def with_same_limits(connection: Connection, job: LiveJob) -> list[int]:
