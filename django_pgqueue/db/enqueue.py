@@ -46,6 +46,15 @@ class Inserted(NamedTuple):
     is_new: bool = True
 
 
+class _Holder(NamedTuple):
+    """A row of HOLDERS_SQL: the live job that has *job_key*."""
+
+    id: int
+    job_key: str
+    created_at: float
+    is_overdue: bool | None
+
+
 class Variant(NamedTuple):
     """What the SQL for a job depends on: the *optional* columns that it has, and whether it *is_scheduled*."""
 
@@ -86,10 +95,6 @@ class Variant(NamedTuple):
             return "(SELECT clock_timestamp() + make_interval(secs => %(run_in)s::float8))"
         return "%(run_after)s::timestamptz"
 
-
-_PLAIN = Variant(optional=(), is_scheduled=False)
-_DEFAULTS = tuple(NewJob._field_defaults.values())
-_FIELDS_WITH_DEFAULTS = slice(-len(_DEFAULTS), None)
 
 # Calls deferred earlier must not run after the one that the CTE `written` stores.
 _SUPERSEDE = """superseded AS (
@@ -155,7 +160,8 @@ IDS_SQL = """
 SELECT id FROM pgqueue_job_ids(%(count)s::int) AS id ORDER BY id
 """
 
-# Until the migration that adds expires_at has run, that name refers to the outer column.
+# The live jobs that have some job keys. An enqueue must also work before the migration that adds expires_at. Until
+# then, that name refers to the NULL column of `unmigrated`.
 HOLDERS_SQL = f"""
 SELECT holder.*
   FROM (SELECT NULL::timestamptz AS expires_at) AS unmigrated
@@ -288,21 +294,8 @@ def insert_job(connection: Connection, job: NewJob, notify: Notify = "asleep") -
 
 def _prepare(job: NewJob, notify: Notify) -> tuple[Variant, dict[str, Any]]:
     """Return the variant and the query parameters of *job*."""
-    if job[_FIELDS_WITH_DEFAULTS] != _DEFAULTS:
-        parameters = {**job.parameters(), "notify": notify}
-        return Variant.of(job, parameters), parameters
-    # Most jobs have no optional column, and this takes less than half the time.
-    return _PLAIN, {
-        "backend": job.backend,
-        "queue_name": job.queue_name,
-        "task_path": job.task_path,
-        "args": job.args,
-        "kwargs": job.kwargs,
-        "priority": job.priority,
-        "max_attempts": job.max_attempts,
-        "run_after": job.run_after,
-        "notify": notify,
-    }
+    parameters = {**job.parameters(), "notify": notify}
+    return Variant.of(job, parameters), parameters
 
 
 def _replace(connection: Connection, variant: Variant, parameters: dict[str, Any]) -> list[tuple]:
@@ -365,7 +358,8 @@ def insert_jobs_with_keys(
     would violate the lock order, so the caller must roll back and retry the whole batch.
     """
     ids: dict[str, int] = {}
-    rest = iter(ordered := sorted(calls, key=lambda call: (call.keys.job_key or "", call.id)))
+    ordered = sorted(calls, key=lambda call: (call.keys.job_key or "", call.id))
+    rest = iter(ordered)
     texts = [call.texts for call in ordered]
     variant, shared = _for_bulk(template, texts, (call.keys.lane for call in calls), notify)
     sql = insert_many_sql(variant, has_keys=True)
@@ -385,7 +379,8 @@ def insert_jobs_with_keys(
             ids |= {key: holder.id for key, holder in holders.items()}
             # Take the keys of expired jobs now, because a rollback would revive these jobs.
             if again := [call for call in taken if call.keys.job_key in expired]:
-                if (inserted := insert_jobs_with_keys(connection, template, again, notify)) is None:
+                inserted = insert_jobs_with_keys(connection, template, again, notify)
+                if inserted is None:
                     return None
                 ids |= inserted
             if any(key not in ids for key in held):
@@ -401,15 +396,16 @@ def _holders(
 
     In a transaction, also keep the waiting ones from starting.
     """
-    rows = fetch(connection, HOLDERS_SQL, {"task_path": job.task_path, "job_keys": job_keys})
+    parameters = {"task_path": job.task_path, "job_keys": job_keys}
+    rows = [_Holder._make(row) for row in fetch(connection, HOLDERS_SQL, parameters)]
     # A job that will never start must not absorb a new call, so don't wait for a worker to cancel it.
-    overdue = [job_id for job_id, _, _, is_overdue in rows if is_overdue]
+    overdue = [row.id for row in rows if row.is_overdue]
     expired, unanswered = expiry.expire_holders(connection, overdue)
     gone = set(overdue) - unanswered
-    holders = {key: Inserted(job_id, at, is_new=False) for job_id, key, at, _ in rows if job_id not in gone}
+    holders = {row.job_key: Inserted(row.id, row.created_at, is_new=False) for row in rows if row.id not in gone}
     if holders and is_in_transaction(connection):
         fetch(connection, POSTPONE_SQL, {"ids": [holder.id for holder in holders.values()], "notify": notify})
-    return holders, {key for job_id, key, _, _ in rows if job_id in expired}
+    return holders, {row.job_key for row in rows if row.id in expired}
 
 
 def _for_bulk(

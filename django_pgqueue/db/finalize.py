@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
 from itertools import groupby
-from typing import Any
+from typing import Any, NamedTuple
 
 from django_pgqueue.core.errors import get_class_path
 from django_pgqueue.core.outcomes import (
@@ -132,23 +132,38 @@ def _one_for_each_job(outcomes: Iterable[Outcome]) -> Iterable[list[Outcome]]:
     rest = list(outcomes)
     while rest:
         part: dict[int, Outcome] = {}
-        later = [outcome for outcome in rest if part.setdefault(outcome.claim.job_id, outcome) is not outcome]
+        later = []
+        for outcome in rest:
+            first = part.setdefault(outcome.claim.job_id, outcome)
+            if first is not outcome:
+                later.append(outcome)
         yield list(part.values())
         rest = later
 
 
 def _finalize_distinct(connection: Connection, outcomes: Outcomes) -> FinalizeResult:
-    if keys := expiry.open_effects(connection, _ids(each for each in outcomes if isinstance(each, Expired))):
-        outcomes = [
-            Held(each.claim, UNANSWERED_TEXT.format(key), key) if (key := keys.get(each.claim.job_id)) else each
-            for each in outcomes
-        ]
+    outcomes = _hold_unanswered(connection, outcomes)
     result = FinalizeResult(finalized=list(outcomes))
-    if missing := [each for write, part in _statements_for(outcomes, result) for each in write(connection, part)]:
+    missing: list[Outcome] = []
+    for write, part in _statements_for(outcomes, result):
+        missing += write(connection, part)
+    if missing:
         ids = set(_ids(missing))
         result.finalized = [outcome for outcome in outcomes if outcome.claim.job_id not in ids]
         _classify(connection, missing, result)
     return result
+
+
+def _hold_unanswered(connection: Connection, outcomes: Outcomes) -> Outcomes:
+    """Return *outcomes*, with `Held` instead of `Expired` for jobs that have an effect with an unknown outcome."""
+    keys = expiry.open_effects(connection, _ids(each for each in outcomes if isinstance(each, Expired)))
+    if not keys:
+        return outcomes
+    replaced = []
+    for outcome in outcomes:
+        key = keys.get(outcome.claim.job_id)
+        replaced.append(Held(outcome.claim, UNANSWERED_TEXT.format(key), key) if key else outcome)
+    return replaced
 
 
 LOCK_SQL = """
@@ -200,10 +215,18 @@ SELECT id, claim_version, COALESCE({TOKEN}, 0), status, lane IS NULL
 """
 
 
+class _MissingRow(NamedTuple):
+    id: int
+    claim_version: int
+    token: int
+    status: str
+    is_ungrouped: bool
+
+
 def _classify(connection: Connection, missing: Outcomes, result: FinalizeResult) -> None:
     """Read the rows of the *missing* outcomes, which were not written, and add each outcome to *result*."""
-    rows = fetch(connection, MISSING_SQL, {"ids": _ids(missing)})
-    statuses = {Claim.with_token(*claim): status for *claim, status, _ in rows}
+    rows = [_MissingRow._make(row) for row in fetch(connection, MISSING_SQL, {"ids": _ids(missing)})]
+    statuses = {Claim.with_token(row.id, row.claim_version, row.token): row.status for row in rows}
     for outcome in missing:
         status = statuses.get(outcome.claim)
         if status == "running":
@@ -214,13 +237,13 @@ def _classify(connection: Connection, missing: Outcomes, result: FinalizeResult)
             # Only the claim's holder can have written this: an atomic task whose COMMIT response was lost.
             result.finalized.append(Succeeded(outcome.claim))
         elif status == "failed" and isinstance(outcome, Released) and outcome.started:
-            # The job had used all its refunds.
+            # INTERRUPT_SQL failed the job: it was interrupted so often that its last attempt counted.
             result.finalized.append(
                 Failed(outcome.claim, ErrorRecord.plain(Interrupted, outcome.reason or Interrupted.text))
             )
         else:
             result.lost.append(outcome)
-    ungrouped = {job_id for job_id, *_, is_ungrouped in rows if is_ungrouped}
+    ungrouped = {row.id for row in rows if row.is_ungrouped}
     if lost := [outcome for outcome in result.lost if outcome.claim.job_id not in ungrouped]:
         free_reserved_capacity(connection, lost)
 
@@ -430,7 +453,7 @@ WITH released AS (
        SET status = 'pending',
            claim_version = claim_version + 1,
            attempts = attempts - 1,
-           -- They are equal on the first claim, in which case the job has never started.
+           -- The first claim sets both columns to the same time. If that claim is released, the job has never started.
            started_at = NULLIF(started_at, claimed_at),
            available_at = GREATEST(available_at, clock_timestamp() + make_interval(secs => %(delay)s::float8)),
            last_error = COALESCE(NULLIF(%(reason)s::text, ''), last_error),
