@@ -43,7 +43,7 @@ from .finalize import SUCCEED_ONE_SQL
 from .limits.admission import ADMIT_SQL, TAKE_SQL
 from .limits.state import STATE_SQL
 from .pipeline import Pipeline, Statement
-from .reconnect import LONGEST_PAUSE_SECONDS, MAX_JITTER, migrate_command
+from .reconnect import LONGEST_PAUSE_SECONDS, MAX_JITTER, Rejections, migrate_command
 from .scan import SCAN_AHEAD_SQL, SCAN_QUEUES_AHEAD_SQL, SCAN_QUEUES_SQL, SCAN_SQL
 
 MAX_CONNECT_SECONDS = 20  # for all hosts together, because leases keep running down in the meantime
@@ -295,6 +295,7 @@ class Session:
         writes: bool = True,
         on_connect: Callable[[bool], object] = lambda is_first: None,
     ) -> None:
+        self.rejections = Rejections()
         self._writes = writes
         self._on_connect = on_connect
         self._has_connected = False
@@ -312,8 +313,12 @@ class Session:
             self._is_connecting = True
             try:
                 self._connection = self._connect()
+            except psycopg.OperationalError as error:
+                self.rejections.failed(error)
+                raise
             finally:
                 self._is_connecting = False
+            self.rejections.recovered()
             self._on_connect(not self._has_connected)
             self._has_connected = True
         if self._writes:
@@ -436,7 +441,7 @@ def tenant_warning(alias: str) -> str:
         return ""
     return (
         "django-tenants stores the tenant in the session, which a pooler in transaction mode shares. Outside a "
-        "transaction, a task can read and write another tenant's data."
+        "transaction, a view or task can read and write another tenant's data."
     )
 
 

@@ -2,6 +2,7 @@
 
 import logging
 import random
+import re
 import time
 
 import psycopg
@@ -23,6 +24,12 @@ FIRST_WARNING_SECONDS, WARNING_INTERVAL_SECONDS = 5.0, 60.0
 
 # Errors that mean the database is unavailable. A read-only server is a standby, or is about to be promoted.
 UNAVAILABLE_ERRORS = (psycopg.OperationalError, psycopg.errors.ReadOnlySqlTransaction)
+
+# libpq gives no SQLSTATE for a failed login.
+REJECTED_CREDENTIALS = re.compile(
+    r'authentication failed|no password supplied|role ".*" (is not permitted to log in|does not exist)'
+)
+MAX_REJECTIONS = 5  # in a row, because an external authentication service can fail briefly
 
 SCHEMA_HINT = (
     " If a connection_created receiver sets the schema, set it in DATABASES instead: 'OPTIONS': {'options': "
@@ -86,6 +93,27 @@ class Stall:
 
     def recovered(self) -> None:
         self._since = None
+
+
+class Rejections:
+    """Track logins. *cause* is the server's message while it keeps rejecting the credentials, and otherwise empty."""
+
+    def __init__(self) -> None:
+        self.cause = ""
+        self._count = 0
+
+    def failed(self, error: psycopg.Error) -> None:
+        text = " ".join(str(error).split())
+        self._count = self._count + 1 if REJECTED_CREDENTIALS.search(text) else 0
+        self.cause = text if self._count >= MAX_REJECTIONS else ""
+
+    def recovered(self) -> None:
+        self.cause, self._count = "", 0
+
+
+def log_rejected_burst(cause: str) -> None:
+    """A process can't learn a new password, and a burst that waited for one could keep the next run from starting."""
+    logger.error("Ending this burst, because the database rejects its credentials: %s", cause)
 
 
 def describe(error: BaseException) -> str:

@@ -35,6 +35,7 @@ from django_pgqueue.core.job_result import Progress
 from django_pgqueue.core.outcomes import Claim, ClaimedJob, Failed, Held, Outcome, Released, Retried, Succeeded
 from django_pgqueue.core.parsing import MAX_SECONDS
 from django_pgqueue.core.states import Status
+from django_pgqueue.core.stop_requests import StopRequests
 from django_pgqueue.db import actions, leases
 from django_pgqueue.db.base import PLANNER_SETTINGS_SQL, execute, is_lock_conflict
 from django_pgqueue.db.batches import bounded_waits
@@ -212,6 +213,7 @@ class _Stopper:
         self.is_requested = False
         self.cancel_coroutine: Callable[[], object] | None = None
         self._is_interruptible = False
+        self._requests = StopRequests()
         self._pid = os.getpid()
 
     @contextmanager
@@ -240,6 +242,8 @@ class _Stopper:
         if os.getpid() != self._pid:  # forked by the task; multiprocessing stops its pools with SIGTERM
             signal.signal(number, signal.SIG_DFL)
             signal.raise_signal(number)
+        if not self._requests.add(number):
+            return
         self.is_requested = True
         cancel, self.cancel_coroutine = self.cancel_coroutine, None
         if cancel is not None:

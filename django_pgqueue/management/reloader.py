@@ -23,6 +23,7 @@ from types import FrameType, TracebackType
 from django.apps import apps
 from django.utils import autoreload
 
+from django_pgqueue.core.stop_requests import StopRequests
 from django_pgqueue.core.text import escape_line
 
 WORKER_VARIABLE = "PGQUEUE_RELOADED_WORKER"  # set for the subprocess, which has the same command line
@@ -37,8 +38,12 @@ class Reloader:
 
     def __init__(self) -> None:
         self._worker: subprocess.Popen[bytes] | None = None
-        self._is_stopping = False
+        self._requests = StopRequests()
         self._is_replacing = False
+
+    @property
+    def _is_stopping(self) -> bool:
+        return self._requests.count > 0
 
     def run(self) -> int:
         """Run until a stop signal arrives or the worker exits without an error. Return the exit code."""
@@ -81,9 +86,11 @@ class Reloader:
         return worker.returncode
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
-        is_already_stopped = self._is_replacing and not self._is_stopping
-        self._is_stopping = True
-        if self._worker is not None and not is_already_stopped:
+        if not self._requests.add(number) or self._worker is None:
+            return
+        if self._requests.count > 1:
+            self._worker.send_signal(signal.SIGINT)  # it could take a SIGTERM for a repeat of the first
+        elif not self._is_replacing:
             self._worker.terminate()
 
 

@@ -183,6 +183,19 @@ def test_stopping_releases_the_job_without_using_an_attempt(pgqueue, task, stop)
     assert signal.getsignal(signal.SIGINT) is handler
 
 
+def test_a_repeated_sigterm_does_not_interrupt_the_cleanup(pgqueue, clock):
+    def action():
+        try:
+            signal.raise_signal(signal.SIGTERM)
+        finally:
+            signal.raise_signal(signal.SIGTERM)
+            Mark.objects.create(note="cleaned up")
+
+    pgqueue("run", job_that(action), code=130)
+
+    assert Mark.objects.get().note == "cleaned up"
+
+
 def test_ctrl_c_ends_an_async_task_before_the_job_is_released(pgqueue):
     async def action():
         try:

@@ -7,16 +7,19 @@ jobs enqueued afterward run.
 
 import json
 import os
+import re
 from contextlib import contextmanager
 from pathlib import Path
 
+import psycopg
 import pytest
 from django.db import connections
 
+from django_pgqueue.db.reconnect import MAX_REJECTIONS
 from django_pgqueue.models import Job
 from tests.support.app.models import Mark
-from tests.support.app.worker_tasks import leave_mark
-from tests.support.helpers import database_alias, here, new_job, row, second_connection, sql, wait_until
+from tests.support.app.worker_tasks import leave_mark, write_after_reading
+from tests.support.helpers import database_alias, here, new_job, row, second_connection, sql, wait_until, worker_session
 from tests.support.proxy import Proxy
 from tests.support.roles import worker_role as worker_role
 from tests.support.servers import servers
@@ -292,3 +295,68 @@ def cpu_seconds(watched):
         fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
         ticks += int(fields[11]) + int(fields[12])
     return ticks / os.sysconf("SC_CLK_TCK")
+
+
+@pytest.mark.parametrize("lost_sessions", ["task", ""], ids=["tasks", "all"])
+def test_a_burst_exits_when_its_credentials_stop_working(start_worker, worker_role, tmp_path, lost_sessions):
+    pipe, effects = tmp_path / "pipe", tmp_path / "effects"
+    os.mkfifo(pipe)
+    running = write_after_reading.enqueue(str(pipe), str(effects))
+    later = leave_mark.using(depends_on=[running]).enqueue("later")
+    worker = start_worker("--burst", DATABASE_URL=worker_role.url).wait_ready()
+
+    with pipe.open("w") as writer:
+        worker_role.alter("NOLOGIN")
+        here(
+            "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = %s AND application_name ~ %s",
+            [worker_role.name, lost_sessions],
+        )
+        writer.write("done")
+
+    assert worker.wait() == 1
+    assert re.search("ERROR.*rejects its credentials.*not permitted to log in", worker.log)
+    assert effects.read_text() == "done\n"
+    assert row(int(running.id), "status") == ("done" if lost_sessions else "running",)
+    assert row(int(later.id), "attempts") == (0,)
+
+
+def test_only_a_burst_gives_up_if_it_starts_with_rejected_credentials(start_worker, worker_role):
+    worker_role.alter("NOLOGIN")
+    permanent = start_worker(DATABASE_URL=worker_role.url)
+    permanent.wait_for_log("not permitted to log in")
+
+    burst = start_worker("--burst", DATABASE_URL=worker_role.url)
+
+    assert burst.wait() == 1
+    assert "rejects its credentials" in burst.log
+    worker_role.alter("LOGIN")
+    permanent.wait_ready()
+
+
+@pytest.mark.parametrize(
+    ("message", "is_rejection"),
+    [
+        ('password authentication failed for user "app"', True),
+        ("SASL authentication failed", True),
+        ("fe_sendauth: no password supplied", True),
+        ('role "app" does not exist', True),
+        ('too many connections for role "app"', False),
+        ("the database system is starting up", False),
+    ],
+)
+def test_only_repeated_rejections_of_the_credentials_count(monkeypatch, message, is_rejection):
+    def refuse():
+        raise psycopg.OperationalError(message)
+
+    with worker_session() as session:
+        session.close()
+        monkeypatch.setattr(session, "_connect", refuse)
+        for _ in range(MAX_REJECTIONS):
+            assert not session.rejections.cause
+            with pytest.raises(psycopg.OperationalError):
+                session.identify()
+        assert bool(session.rejections.cause) == is_rejection
+
+        monkeypatch.undo()
+        session.identify()
+        assert not session.rejections.cause

@@ -20,6 +20,7 @@ from django_pgqueue.core.conf import Options
 from django_pgqueue.core.outcomes import Claim
 from django_pgqueue.core.queues import worker_name_from_owner
 from django_pgqueue.db.connection import Session
+from django_pgqueue.db.reconnect import log_rejected_burst
 from django_pgqueue.exceptions import ClaimLost, Interrupted, Interruption, TaskCancelled
 from django_pgqueue.execution import session_pool
 from django_pgqueue.worker.claiming.claimer import Claimer
@@ -282,8 +283,16 @@ class Child:
             overdue_at = clock.now() - self._config.grace
             are_overdue = all(job.deadline < overdue_at for job in loop.jobs)
             return (not loop.outcomes and are_overdue) or self._has_outlasted_grace()
+        if self._burst_rejection:
+            # Without its own session, it can't record the outcomes of its jobs.
+            return not (loop.jobs.unfinished() if self._session.rejections.cause else loop.jobs.claims or loop.outcomes)
         is_done = not loop.jobs.claims and (loop.is_retiring or (self._config.burst and self._is_burst_over()))
         return (is_done or self._deadlock.is_deadlocked) and not loop.outcomes
+
+    @property
+    def _burst_rejection(self) -> str:
+        """In burst mode, why the database keeps rejecting this process's credentials, if it does."""
+        return (self._session.rejections.cause or self._login.session.rejections.cause) if self._config.burst else ""
 
     def _is_burst_over(self) -> bool:
         claimer = self.loop.claimer
@@ -327,6 +336,9 @@ class Child:
             self._slots.abandon()
         self._session.close()
         self._watchdog.stop()
+        if self._burst_rejection:
+            log_rejected_burst(self._burst_rejection)
+            return protocol.EXIT_REJECTED
         needs_replacement = self.loop.is_retiring or self._deadlock.is_deadlocked
         return protocol.EXIT_RETIRED if needs_replacement and not self.loop.is_stopping else 0
 

@@ -32,6 +32,7 @@ RETIRING = b"e"  # It claims no more jobs and exits after those in flight.
 SUSPECT = b"d"  # A task may be blocking others, as with a lock that it has left held: replace the child soon.
 
 EXIT_RETIRED = 10  # The exit code of a retired child.
+EXIT_REJECTED = 11  # That of a burst's child whose credentials the database rejects.
 
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 

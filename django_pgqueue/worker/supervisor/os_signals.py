@@ -1,7 +1,7 @@
 """
 The supervisor's handling of SIGTERM, SIGINT and SIGCHLD.
 
-The first stop signal requests a graceful shutdown, and the second an immediate one. Both are counted from the start of
+The first request to stop starts a graceful shutdown, and the second forces it. Both are counted from the start of
 the command, before Django's system checks run. A handler only counts the signal and wakes the main thread.
 
 In a container the worker may be PID 1, which receives only the signals that it has handlers for, and must reap orphans.
@@ -13,21 +13,22 @@ from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 from types import FrameType
 
+from django_pgqueue.core.stop_requests import StopRequests
 from django_pgqueue.worker.ipc.protocol import STOP_SIGNALS
 from django_pgqueue.worker.ipc.wakeup import Wakeup
 
 EXIT_FORCED = 3
 
 
-class ShutdownSignals:
+class ShutdownSignals(StopRequests):
     """
-    Counts stop signals in *count*. Used on the main thread.
+    Counts requests to stop in *count*. Used on the main thread.
 
-    Until the supervisor sets *is_supervised* and starts checking the count, a second signal exits the process directly.
+    Until the supervisor sets *is_supervised* and starts checking the count, a second one exits the process directly.
     """
 
     def __init__(self) -> None:
-        self.count = 0
+        super().__init__()
         self.is_supervised = False
         self._wakeup: Wakeup | None = None
 
@@ -71,7 +72,7 @@ class ShutdownSignals:
             wakeup.wake()
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
-        self.count += 1
+        self.add(number)
         if self.count > 1 and not self.is_supervised:
             os._exit(EXIT_FORCED)  # nothing is claimed yet
 

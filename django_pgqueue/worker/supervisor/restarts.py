@@ -13,7 +13,7 @@ from django_pgqueue.core.backoff import DoublingDelay
 from django_pgqueue.core.counters import TaskCounters
 from django_pgqueue.worker.config import WorkerConfig
 from django_pgqueue.worker.ipc.process import ChildProcess, ChildStatus, Launcher
-from django_pgqueue.worker.ipc.protocol import EXIT_RETIRED
+from django_pgqueue.worker.ipc.protocol import EXIT_REJECTED, EXIT_RETIRED
 from django_pgqueue.worker.maintenance.pause_watcher import Drain
 from django_pgqueue.worker.maintenance.recovery import DeadChild, describe_exit
 
@@ -38,7 +38,7 @@ class ChildManager:
 
     *child* is ``None`` between children, and *restart_at* is the monotonic time at which the next one starts. None is
     started once another manager has taken over (*has_successor*), this one *gave_up*, the worker is stopping, or a
-    burst is over.
+    burst is over. That includes a burst whose login *was_rejected*.
     """
 
     def __init__(
@@ -53,6 +53,7 @@ class ChildManager:
         self.child: ChildProcess | None = None
         self.restart_at = 0.0
         self.has_successor = False
+        self.was_rejected = False
         self._config = config
         self._name = name
         self._report = report
@@ -169,6 +170,8 @@ class ChildManager:
         has_retired = exit_code == EXIT_RETIRED and not held
         # Its remaining jobs were waiting for locks that an interrupted task never released.
         has_left_jobs = exit_code == EXIT_RETIRED and child.is_suspect
+        # A task can end its process with any code, but not without leaving a claim.
+        self.was_rejected = exit_code == EXIT_REJECTED and self._config.burst and not held
         if not self._is_ready and not child.stop_requested:
             self._early_deaths += 1
 
@@ -178,7 +181,7 @@ class ChildManager:
         self._add_stats(child.read_stats())
         child.close()
 
-        if is_clean_exit:
+        if is_clean_exit or self.was_rejected:
             self._burst_is_over = self._config.burst
         elif self.has_successor and has_retired:
             logger.info("Child %s exited after finishing its jobs.", child.pid)

@@ -18,7 +18,7 @@ from django_pgqueue.core import clock
 from django_pgqueue.db import capacity
 from django_pgqueue.db.base import is_lock_conflict
 from django_pgqueue.db.connection import Session
-from django_pgqueue.db.reconnect import Outage, Stall
+from django_pgqueue.db.reconnect import Outage, Stall, log_rejected_burst
 from django_pgqueue.db.scan import scan_queues
 from django_pgqueue.worker.config import WorkerConfig
 from django_pgqueue.worker.ipc.process import ChildProcess, Launcher
@@ -127,7 +127,8 @@ class Supervisor:
                 logger.error("A child died %d times before it could start; giving up.", MAX_EARLY_DEATHS)
                 self._begin_stop()
             if all(manager.is_finished for manager in self._managers):
-                return EXIT_CANNOT_START if has_given_up else EXIT_OK
+                was_rejected = any(manager.was_rejected for manager in self._managers)
+                return EXIT_CANNOT_START if has_given_up or was_rejected else EXIT_OK
             if self._stop_by is not None and clock.now() > self._stop_by + KILL_AFTER_SECONDS:
                 logger.warning("A child did not exit within the grace period; killing it.")
                 self._kill_all()
@@ -279,6 +280,9 @@ class Supervisor:
                 return True
             except psycopg.Error as error:
                 self._session.close()
+                if self._config.burst and self._session.rejections.cause:
+                    log_rejected_burst(self._session.rejections.cause)
+                    return False
                 stall.failed(error)
                 self._sleep(CHECK_SECONDS if is_lock_conflict(error) else outage.failed(error))
         return False

@@ -3,6 +3,7 @@
 import os
 import signal
 import subprocess
+from contextlib import suppress
 
 import pytest
 from django.db import transaction
@@ -22,6 +23,19 @@ from tests.support.workers import (
 )
 
 pytestmark = pytest.mark.django_db(transaction=True)
+
+
+def signal_until_exit(worker, number):
+    """Signals that follow each other closely may count as one."""
+
+    def has_stopped():
+        if "Stopping immediately" in worker.log or worker.process.poll() is not None:
+            return True
+        with suppress(ProcessLookupError):
+            worker.signal(number)
+        return False
+
+    wait_until(has_stopped, "a forced stop")
 
 
 def wait_for_mark(note):
@@ -73,8 +87,7 @@ class TestStarting:
         worker = start_worker(PAUSE_STARTUP_IN_CHECKS="1", **environment)
         wait_until(marker.exists, "the worker to pause")
 
-        worker.signal(signal.SIGTERM)
-        worker.signal(signal.SIGINT)
+        signal_until_exit(worker, signal.SIGINT)
 
         assert worker.wait() == 3
 
@@ -166,7 +179,7 @@ class TestRunning:
         worker.signal(first)
         worker.wait_for_log("Stopping: no more")
 
-        worker.signal(second)
+        signal_until_exit(worker, second)
 
         assert worker.wait() == 3
         assert not any(is_alive(child) for child in children)
