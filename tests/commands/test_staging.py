@@ -9,9 +9,12 @@ from django.core.management import CommandError, call_command
 from django.db import connection
 
 from django_pgqueue.models import DeferredCall, Job, Schedule
+from tests.support.admin_pages import make_job
 from tests.support.app import tasks
 from tests.support.documents import DOCS, blocks
 from tests.support.helpers import claim_one, here, second_connection, sql
+from tests.support.monitoring import findings
+from tests.support.schedules import SchedulingWorker, make_tick
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -50,6 +53,34 @@ def test_it_leaves_nothing_to_run(database, monkeypatch):
     assert unfinished() == (0, 0, 0)
 
 
+def test_a_worker_on_the_copy_runs_nothing(database, make_driver):
+    with SchedulingWorker("production", {}) as production:
+        production.work()
+    make_tick("nightly")
+
+    prepare("--noinput")
+
+    with SchedulingWorker("staging", {}) as staging:
+        staging.work()
+    driver = make_driver()
+    driver.run_until(lambda: driver.ids_in_flight or driver.claimer.has_no_due_jobs)
+    assert (driver.ids_in_flight, unfinished()) == (set(), (0, 0, 0))
+
+
+def test_the_steps_that_it_names_leave_nothing_to_requeue(database, pgqueue):
+    blocking = make_job("failed", lane="order:failed", lane_waits=True)
+    tasks.add.using(depends_on=[blocking.pk]).enqueue(5, 5)
+    pgqueue("prepare-staging", "--noinput")
+
+    for step in pgqueue.errors.splitlines()[1:]:
+        assert step.strip() in (DOCS / "operations/routine.md").read_text()
+        pgqueue(*step.split()[2:])
+
+    assert not Job.objects.exists() and "dead_letters" not in findings()
+    pgqueue("prepare-staging", "--noinput")
+    assert pgqueue.errors == ""
+
+
 @pytest.mark.parametrize("answer", ["", "yes\n"])
 def test_it_needs_the_name_of_the_database(database, monkeypatch, answer):
     monkeypatch.setattr("sys.stdin", StringIO(answer))
@@ -85,4 +116,4 @@ def test_the_commands_on_the_page_work_and_uninstall_everything(monkeypatch):
     finally:
         call_command("migrate", verbosity=0)
 
-    assert len(lines) == 6 and left == []
+    assert len(lines) == 8 and left == []

@@ -5,7 +5,11 @@ from typing import Any
 from django.core.management.base import CommandError
 from django.db import connections
 
+from django_pgqueue.core.backends import our_backends
+from django_pgqueue.core.states import Status
+from django_pgqueue.core.text import manage_command
 from django_pgqueue.db.actions import CANCEL
+from django_pgqueue.functions import ClockTimestamp
 from django_pgqueue.models import DeferredCall, Job, Schedule
 
 from .base import Invocation, add_dry_run, add_operator, add_subcommand
@@ -35,7 +39,8 @@ def prepare_staging(command: Invocation) -> None:
         if not command.options["noinput"]:
             command.note(f"This cancels {cancelled} job(s) and disables {disabled} schedule(s) in {place}.")
             _confirm(command, name)
-        disabled = schedules.update(is_enabled=False)
+        # A copy that hasn't been migrated yet lacks the trigger that sets changed_at.
+        disabled = schedules.update(is_enabled=False, changed_at=ClockTimestamp())
         # Cancelling a job turns its deferred call into a job, which the second pass cancels.
         cancelled = sum(jobs.cancel(by=command.operator).changed for _ in range(2))
     text = command.outcome(f"{cancelled} job(s) cancelled and {disabled} schedule(s) disabled in {place}.")
@@ -43,6 +48,8 @@ def prepare_staging(command: Invocation) -> None:
     command.print_rows([{"text": text, "database": name, **counts, **command.dry_run_json}])
     if not command.is_dry_run and (left := jobs.count()):
         raise CommandError(f"{left} job(s) are locked or new. Stop what is using the database, and run this again.")
+    if not command.is_dry_run:
+        _advise_deletion(command, alias)
 
 
 def _confirm(command: Invocation, name: str) -> None:
@@ -53,3 +60,13 @@ def _confirm(command: Invocation, name: str) -> None:
         answer = ""
     if answer.strip() != name:
         raise CommandError("Nothing was changed. To skip the confirmation, use --noinput.")
+
+
+def _advise_deletion(command: Invocation, alias: str) -> None:
+    revivable = Job.objects.using(alias).filter(status__in=[Status.FAILED, Status.CANCELLED])
+    for backend in our_backends():
+        if backend.uses_database(alias) and revivable.filter(backend=backend.alias).exists():
+            command.note("Production's failed and cancelled jobs can still be requeued. To delete them, run:")
+            # `prune` would keep the dead letters that block an order.
+            for step in ("pgqueue discard --all", "pgqueue prune --status cancelled --older-than 0"):
+                command.note(f"  {manage_command(step, backend=backend.alias)}")
