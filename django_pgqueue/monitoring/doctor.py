@@ -138,13 +138,13 @@ def _table_names() -> list[str]:
 
 def _missing_sql(alias: str) -> Iterator[Problem]:
     if missing := schema.missing(connections[alias]):
-        text = f"Database objects that concurrency groups or monitoring require are missing: {', '.join(missing)}."
+        text = f"Database objects that the queue requires are missing: {', '.join(missing)}."
         yield Problem("missing_trigger", Severity.ERROR, text, f"Run {migrate_command(alias)}")
 
 
 def _disabled_triggers(connection: Connection) -> Iterator[Problem]:
     for table, name in schema.disabled_triggers(connection):
-        text = f"The trigger {name} is disabled, so jobs with keys start late or exceed their limits."
+        text = f"The trigger {name} is disabled, so jobs or schedules may run at the wrong time, or not at all."
         yield Problem("disabled_trigger", Severity.ERROR, text, f"ALTER TABLE {table} ENABLE TRIGGER {name}")
 
 
@@ -251,16 +251,17 @@ def _holder(holder: Holder) -> tuple[str, str]:
         case "slot":
             return (
                 f"the replication slot {quoted(holder.name)} ({holder.state}) retains them.",
-                "If no replica uses the slot, drop it with pg_drop_replication_slot().",
+                "If no replica, subscriber or backup tool uses the slot, drop it with pg_drop_replication_slot().",
             )
         case "prepared":
             return (
                 f"the prepared transaction {quoted(holder.name)} may still see them.",
-                "End it with COMMIT PREPARED or ROLLBACK PREPARED.",
+                "If its transaction manager has abandoned it, end it with COMMIT PREPARED or ROLLBACK PREPARED.",
             )
     return (
         f"a query on the standby {quoted(holder.name)} may still see them.",
-        "Cancel long-running queries on the standby, or disable hot_standby_feedback there.",
+        "Cancel long-running queries on the standby, or disable hot_standby_feedback there, which makes such "
+        "queries fail.",
     )
 
 
@@ -297,9 +298,9 @@ def _indexes(connection: BaseDatabaseWrapper) -> Iterator[Problem]:
             yield Problem(
                 "unused_index",
                 Severity.INFO,
-                f"The index {index.name} was not created by django_pgqueue and has never been used. It slows down "
-                "every write.",
-                f"DROP INDEX CONCURRENTLY {index.name}",
+                f"The index {index.name} was not created by django_pgqueue and slows down every write. This server "
+                "has not used it since its statistics were reset.",
+                f"If no replica or occasional query needs it: DROP INDEX CONCURRENTLY {index.name}",
             )
         elif index.size > MIN_BLOAT_BYTES and index.size > BLOATED_ENTRY_BYTES * index.entries:
             yield Problem(
@@ -313,23 +314,27 @@ def _indexes(connection: BaseDatabaseWrapper) -> Iterator[Problem]:
 def _pooler(alias: str) -> Iterator[Problem]:
     session = connections[alias].connection
     if session is not None and is_pooled(session):
-        remedy = (
-            "Web processes can use any pooling mode. Workers need session mode; otherwise they receive no "
-            "notifications, and jobs start up to POLL_SECONDS later. Workers reset no sessions behind a pooler. In "
-            "transaction mode, what a task sets for its session reaches other clients."
-        )
-        yield Problem(
-            "pooler",
-            Severity.INFO,
-            "This host connects to the database through a connection pooler.",
-            f"{remedy} {tenant_warning(alias)}".strip(),
-        )
+        if danger := tenant_warning(alias):
+            remedy = f"Use session mode, for web processes as well as workers. {danger}"
+        else:
+            remedy = (
+                "Enqueuing works in session and transaction mode. Workers need session mode; otherwise they receive "
+                "no notifications, and jobs start up to POLL_SECONDS later. Workers reset no sessions behind a "
+                "pooler. In transaction mode, what a task sets for its session reaches other clients."
+            )
+        text = "This host connects to the database through a connection pooler."
+        yield Problem("pooler", Severity.INFO, text, remedy)
 
 
 def _paused_quotas(connection: Connection) -> Iterator[Problem]:
     for name, seconds in quotas.longest_pauses(connection, SHOWN_QUOTAS):
         text = f"The quota {quoted(name)} is paused for another {format_duration(seconds)}."
-        yield Problem("paused_quota", Severity.INFO, text, "To resume it, open Concurrency groups in the admin.")
+        yield Problem(
+            "paused_quota",
+            Severity.INFO,
+            text,
+            "If the service accepts calls again, resume it under Concurrency groups in the admin.",
+        )
 
 
 def _connections(connection: Connection) -> Iterator[Problem]:

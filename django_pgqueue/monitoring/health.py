@@ -10,7 +10,8 @@ check carries the message and remedy from `problems`.
     loops      The control loops of all live workers are running.
     jobs       No job has waited too long, has an unknown task, is held up by stuck slots or an outage, or has a
                row that the database refuses to update.
-    maintenance  Listed only if it fails: a routine keeps failing, or recovery or expiry is overdue.
+    maintenance  Listed only if it fails: a routine keeps failing, recovery or expiry is overdue, or a schedule has
+               stopped.
 """
 
 import os
@@ -26,7 +27,7 @@ import psycopg
 
 from django_pgqueue.core.formatting import capped, format_count, format_duration
 from django_pgqueue.db import health
-from django_pgqueue.db.base import is_lock_conflict
+from django_pgqueue.db.base import Connection, is_lock_conflict
 from django_pgqueue.db.connection import Session
 from django_pgqueue.db.health import ReportedWorker
 from django_pgqueue.db.locks import table_lockers
@@ -34,12 +35,13 @@ from django_pgqueue.db.paused_queues import QueuePause, pauses
 from django_pgqueue.db.reconnect import describe
 from django_pgqueue.problems.detection import queue_problems
 from django_pgqueue.problems.facts import NO_JOBS, JobFacts
+from django_pgqueue.problems.jobs import failing_schedule
 from django_pgqueue.problems.locks import describe_session
 from django_pgqueue.problems.maintenance import MaintenanceFacts, failing_routines, overdue_work
 from django_pgqueue.problems.problem import Problem, Severity, incomplete_check
 from django_pgqueue.problems.scope import MAX_WAIT_SECONDS as MAX_WAIT_SECONDS
 from django_pgqueue.problems.scope import Scope as Scope
-from django_pgqueue.problems.scope import interval_of
+from django_pgqueue.problems.scope import interval_of, schedule_tolerance
 from django_pgqueue.problems.workers import loop_ages
 
 # The problem kinds that fail each check.
@@ -47,7 +49,7 @@ FAILING_KINDS = {
     "workers": {"no_worker", "unserved_queue"},
     "loops": {"stuck_loop"},
     "jobs": {"outage", "refused_job", "busy_worker", "blocked_worker", "standing_lane", "late_queue", "unknown_task"},
-    "maintenance": {"failing_routine", "overdue_recovery", "overdue_expiry"},
+    "maintenance": {"failing_routine", "overdue_recovery", "overdue_expiry", "failing_schedule"},
 }
 STATEMENT_SECONDS = 3.0
 DEADLINE_SECONDS = 15.0  # for all checks; statement timeouts do not help if packets are dropped
@@ -71,6 +73,7 @@ class _Facts(NamedTuple):
     locked_by: str = ""
     dependents: int = 0
     maintenance: MaintenanceFacts = MaintenanceFacts()
+    schedules: list[health.FailingSchedule] = []
 
 
 def run_checks(scope: Scope) -> list[Check]:
@@ -112,9 +115,27 @@ def _read(scope: Scope) -> _Facts:
                 dependents = sum(count for name, count in by_queue.items() if scope.includes_queue(name))
                 # Overdue pruning is only a warning, and the most expensive to check.
                 maintenance = MaintenanceFacts.read(connection, replace(scope, retention=None), workers)
-                return _Facts(None, workers, active_pauses, jobs, dependents=dependents, maintenance=maintenance)
+                schedules = _failing_schedules(connection, scope, workers)
+                return _Facts(
+                    None,
+                    workers,
+                    active_pauses,
+                    jobs,
+                    dependents=dependents,
+                    maintenance=maintenance,
+                    schedules=schedules,
+                )
         except psycopg.Error as error:
             return _Facts(None, workers, active_pauses, error, _locked_by(session, error))
+
+
+def _failing_schedules(
+    connection: Connection, scope: Scope, live: list[ReportedWorker]
+) -> list[health.FailingSchedule]:
+    if not (live and scope.runs_schedules):  # the lack of workers fails another check
+        return []
+    tolerance = schedule_tolerance(live, scope.max_wait)
+    return health.failing_schedules(connection, tolerance, backend=scope.backend, queues=sorted(scope.requested_queues))
 
 
 def _locked_by(session: Session, error: psycopg.Error) -> str:
@@ -156,6 +177,7 @@ def _checks(scope: Scope, facts: _Facts) -> Iterator[Check]:
         caveat = f" {incomplete_check(jobs.unchecked).text}" if jobs.unchecked else ""
         yield _check("jobs", found, _jobs_message(jobs, facts.dependents) + caveat)
         found = [*failing_routines(facts.workers), *map(overdue_work, facts.maintenance.overdue)]
+        found += map(failing_schedule, facts.schedules[:1])
         if not (check := _check("maintenance", found, "")).ok:
             yield check
 

@@ -20,7 +20,7 @@ from django_pgqueue.models.databases import jobs_database
 from . import blocked_jobs, jobs, locks, maintenance, releases, tasks, workers
 from .facts import HUNG_AFTER_SECONDS, JobFacts
 from .problem import Problem, Severity, incomplete_check
-from .scope import MAX_WAIT_SECONDS, Scope, interval_of, serves
+from .scope import Scope, schedule_tolerance, serves
 
 TIMEOUTS_SQL = "SET LOCAL lock_timeout = '500ms'; SET LOCAL statement_timeout = '3s'"
 RECENT_SECONDS = 3_600.0  # older failures and lost workers are not reported
@@ -100,8 +100,8 @@ def _run_checks(connection: Connection, alias: str, counted: Mapping[str, int]) 
     stuck = reports.stuck(connection, blocked_jobs.COUNTED_DEPENDENTS)
     backend_alias = next((backend.alias for backend in our_backends() if backend.uses_database(alias)), "default")
     found += blocked_jobs.stuck_dependents(stuck.ids, backend_alias)
-    for schedule in health.failing_schedules(connection, MAX_WAIT_SECONDS + interval_of(all_live), unscheduled):
-        found.append(jobs.failing_schedule(schedule, alias))
+    for schedule in health.failing_schedules(connection, schedule_tolerance(all_live), unscheduled):
+        found.append(jobs.failing_schedule(schedule))
     if not any(task.dead_letters for task in failing):
         count, last_at = health.dead_letters(connection)
         if last_at is not None:

@@ -1,5 +1,6 @@
 """Problems that delay jobs in a served queue: rejected writes, busy workers, outages, pauses, effects and schedules."""
 
+import json
 from collections.abc import Iterator, Sequence
 
 from django.utils.translation import gettext, ngettext
@@ -11,7 +12,7 @@ from django_pgqueue.db.effects import Unanswered
 from django_pgqueue.db.health import FailingSchedule, RefusedJob, ReportedWorker
 from django_pgqueue.db.paused_queues import QueuePause
 from django_pgqueue.db.scan import QueueRange
-from django_pgqueue.models import schedules
+from django_pgqueue.models.calls import Call
 from django_pgqueue.models.effects import Effect, mask_effects
 
 from .facts import HUNG_AFTER_SECONDS, JobFacts
@@ -155,13 +156,13 @@ def schedules_off(backend: str) -> Problem:
     return Problem("schedules_off", Severity.INFO, text % {"backend": quoted(backend)})
 
 
-def failing_schedule(schedule: FailingSchedule, using: str) -> Problem:
+def failing_schedule(schedule: FailingSchedule) -> Problem:
     page = Link("django_pgqueue_schedule_changelist", {})
     if schedule.problem:
-        row = schedules.Schedule.objects.using(using).filter(pk=schedule.id).first()
+        task_path, args, kwargs, metadata = json.loads(schedule.call)
         text = gettext("Schedule %(schedule)s cannot run: %(problem)s") % {
             "schedule": quoted(schedule.name),
-            "problem": row.masked_call.scrub(schedule.problem) if row else MASK,
+            "problem": Call(task_path, args, kwargs, metadata=metadata).scrub(schedule.problem),
         }
         return Problem("failing_schedule", Severity.ERROR, text, gettext("Fix or disable the schedule."), page)
     text = gettext("Schedule %(schedule)s is overdue by %(time)s.") % {
@@ -169,7 +170,9 @@ def failing_schedule(schedule: FailingSchedule, using: str) -> Problem:
         "time": format_duration(schedule.late or 0),
     }
     remedy = with_command(
-        gettext("Start a worker whose code defines this schedule: %(command)s"),
+        gettext(
+            "Check the worker log for import errors, or start a worker whose code defines this schedule: %(command)s"
+        ),
         manage_command("runworker", backend=schedule.backend),
     )
     return Problem("failing_schedule", Severity.ERROR, text, remedy, page)

@@ -30,6 +30,7 @@ class Scope:
     silent_after: float = SILENT_AFTER_SECONDS
     retention: float | None = None
     foreign_backends: tuple[str, ...] = ()
+    runs_schedules: bool = True
 
     @classmethod
     def for_backend(
@@ -53,6 +54,7 @@ class Scope:
             silent_after=silent_after,
             retention=backend.settings.retention_seconds,
             foreign_backends=tuple(other.alias for other in backend.sibling_backends()),
+            runs_schedules=backend.settings.run_schedules,
         )
 
     def includes_queue(self, queue_name: str) -> bool:
@@ -76,6 +78,11 @@ def interval_of(workers: Iterable[ReportedWorker]) -> float:
     """Return for how many seconds none of *workers* may be running. It is zero if one runs continuously."""
     intervals = [worker.run_interval or 0.0 for worker in workers]
     return max(intervals, default=0.0) if all(intervals) else 0.0
+
+
+def schedule_tolerance(workers: Iterable[ReportedWorker], max_wait: float = MAX_WAIT_SECONDS) -> float:
+    """Return how many seconds a schedule may be late. It may depend on the worker that starts least often."""
+    return max(max_wait, MAX_WAIT_SECONDS) + max((worker.run_interval or 0.0 for worker in workers), default=0.0)
 
 
 def serves(worker: ReportedWorker, queue_name: str) -> bool:

@@ -1,7 +1,6 @@
 """``pgqueue prepare-staging``, and the other commands of the page on routine operations."""
 
 import json
-from contextlib import nullcontext
 from io import StringIO
 
 import pytest
@@ -107,8 +106,7 @@ def test_the_commands_on_the_page_work_and_uninstall_everything(monkeypatch):
 
     try:
         for line in lines:
-            with pytest.raises(SystemExit) if line.endswith("doctor") else nullcontext():  # No worker is running.
-                call_command(*line.split()[2:])
+            call_command(*line.split()[2:])
         left = here(
             "SELECT relname FROM pg_class WHERE relname LIKE '%pgqueue%'"
             " UNION SELECT proname FROM pg_proc WHERE proname LIKE '%pgqueue%'"

@@ -147,12 +147,25 @@ def test_doctor_ranks_tasks_that_cannot_succeed_or_may_stay_locked(app, monkeypa
     monkeypatch.setitem(Panel.data, "refresh", found)
 
     assert [(level, text.partition(" can never succeed")[0]) for level, text in found("E006")] == [
-        (ERROR, f"{TASKS}.{name}") for name in ("add", "now", "show")
+        (ERROR, f"{TASKS}.{name}") for name in ("add", "now")
     ]
     assert f"{TASKS}.with_hooks may take a lock" in found("W010")[0][1]
     assert found("W012")[0][1].endswith(": refresh.")
     monkeypatch.setattr(tasks.Hooks, "pgqueue_transactional", True, raising=False)
     assert found("W010") == []
+
+
+@pytest.mark.parametrize(("default", "code"), [("json", "I008"), ("pickle", "E006")])
+def test_doctor_never_advises_accepting_pickle(app, monkeypatch, default, code):
+    from django_pgqueue.contrib.celery.doctor import list_differences
+
+    monkeypatch.setattr(app.tasks[f"{TASKS}.show"], "serializer", "pickle")
+    app.conf.task_serializer = default
+
+    [message] = [each for each in list_differences() if "'pickle' isn't accepted" in each.msg]
+
+    assert (message.id[-4:], message.is_serious()) == (code, code == "E006")
+    assert message.hint.startswith("Use JSON") and "accept_content" not in message.hint
 
 
 def test_startup_signals_are_sent_if_the_project_chooses_them(app):

@@ -295,3 +295,10 @@ def test_the_check_before_a_deploy_includes_stored_schedules(run_command, column
     exit_code, output = run_command("--tasks")
 
     assert (exit_code, "for the schedule 'by hand'" in output) == (code, bool(code))
+
+
+def test_a_project_with_tenants_is_told_to_use_session_mode_everywhere(monkeypatch):
+    monkeypatch.setattr(doctor, "is_pooled", lambda session: True)
+    monkeypatch.setattr(connections["default"], "set_tenant", print, raising=False)
+
+    assert findings()["pooler"].remedy.startswith("Use session mode, for web processes as well as workers.")

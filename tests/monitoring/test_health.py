@@ -12,7 +12,7 @@ from django.db import connections
 from django.utils import timezone
 
 from django_pgqueue.core.outcomes import Snoozed
-from django_pgqueue.models import Job, Worker
+from django_pgqueue.models import Job, Schedule, ScheduleProgress, Worker
 from django_pgqueue.monitoring import health
 from django_pgqueue.testing import run_jobs
 from tests.support.app.worker_tasks import leave_mark
@@ -29,6 +29,7 @@ from tests.support.helpers import (
     wait_until,
 )
 from tests.support.monitoring import make_due_since, register_fake_worker, run_checks
+from tests.support.schedules import make_schedule
 from tests.support.workers import OFTEN
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -380,3 +381,59 @@ def another_database(**changes):
 
 def at_port(port):
     return {"HOST": "127.0.0.1", "PORT": str(port), "OPTIONS": {}}
+
+
+class TestSchedules:
+    @pytest.fixture(autouse=True)
+    def _overdue_by_an_hour(self):
+        register_fake_worker(hostname=socket.gethostname())
+        schedule = make_schedule(name="nightly", kwargs={"password": "tiger-lily"})
+        next_at = timezone.now() - timedelta(hours=1)
+        ScheduleProgress.objects.create(schedule=schedule, planned_for=schedule.changed_at, next_at=next_at)
+
+    @pytest.mark.parametrize("flags", [[], ["--queue", "default"]])
+    def test_an_overdue_schedule_fails(self, run_command, flags):
+        code, output = run_command(*flags)
+
+        assert code == 1
+        assert "'nightly' is overdue" in output and "import errors" in output
+
+    def test_a_schedule_that_cannot_run_fails_without_showing_secrets(self, run_command):
+        ScheduleProgress.objects.update(next_at=None, problem="The row contains tiger-lily.")
+
+        code, output = run_command()
+
+        assert code == 1
+        assert "'nightly' cannot run: The row contains" in output and "tiger" not in output
+
+    @pytest.mark.parametrize("flags", [["--this-host"], ["--queue", "email"], ["--max-wait", "2h"]])
+    def test_flags_can_exclude_it(self, run_command, flags):
+        assert run_command(*flags)[0] == 0
+
+    def test_a_short_max_wait_leaves_time_for_a_deploy(self, run_command):
+        ScheduleProgress.objects.update(next_at=timezone.now() - timedelta(minutes=1))
+
+        assert run_command("--max-wait", "5")[0] == 0
+
+    @pytest.mark.parametrize("values", [{"is_enabled": False}, {"retired_at": timezone.now()}, {"backend": "other"}])
+    def test_a_schedule_that_should_not_run_here_passes(self, run_command, values):
+        Schedule.objects.update(**values)
+
+        assert run_command()[0] == 0
+
+    def test_it_passes_if_schedules_are_turned_off(self, run_command, settings):
+        settings.TASKS = {"default": backend("default", RUN_SCHEDULES=False)}
+
+        assert run_command()[0] == 0
+
+    @pytest.mark.parametrize(("interval", "code"), [(3_600, 0), (1_800, 1)])
+    def test_cron_mode_allows_for_its_interval(self, run_command, interval, code):
+        Worker.objects.update(run_interval=interval)
+        register_fake_worker("a burst without --schedules")
+
+        assert run_command()[0] == code
+
+    def test_the_lack_of_workers_is_reported_once(self):
+        Worker.objects.all().delete()
+
+        assert "maintenance" not in verdicts()

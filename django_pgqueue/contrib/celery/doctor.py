@@ -69,7 +69,7 @@ def list_differences(**kwargs: Any) -> list[CheckMessage]:
     tasks = {name: task for name, task in sorted(app.tasks.items()) if not name.startswith("celery.")}
     found = [*_broker(app, options), *_settings(app), *_tasks(tasks), *_unable_tasks(app, tasks, options)]
     found += [*_locks(app, tasks), *_progress(app, tasks), *_signals(options), *_bootsteps(app), *_commands()]
-    found += _payloads(app, options)
+    found += [*_serializers(app, tasks), *_payloads(app, options)]
     if is_broker(app) and options.schedules:
         found += _schedules(app, options)
     return [message for message in found if message not in reported]
@@ -81,7 +81,8 @@ def _broker(app: Celery, options: Options) -> Iterator[CheckMessage]:
     elif not is_broker(app):
         yield Info(
             f"The Celery app {app.main!r} doesn't send tasks to this queue, and workers don't run its beat entries.",
-            hint="Set its broker_url to 'pgqueue://'. If this is the wrong app, set PGQUEUE_CELERY_APP.",
+            hint="To switch, set its broker_url to 'pgqueue://', and keep Celery's workers until the old broker is "
+            "empty. If this is the wrong app, set PGQUEUE_CELERY_APP.",
             id=f"{PREFIX}.I001",
         )
     if app.conf.task_always_eager:
@@ -124,7 +125,6 @@ def _tasks(tasks: dict[str, Task]) -> Iterator[CheckMessage]:
 
 
 def _unable_tasks(app: Celery, tasks: dict[str, Task], options: Options) -> Iterator[CheckMessage]:
-    accepted = serialization.prepare_accept_content(app.conf.accept_content)
     by_cause = defaultdict(list)
     for name, task in tasks.items():
         if task.Strategy != Task.Strategy:
@@ -134,10 +134,27 @@ def _unable_tasks(app: Celery, tasks: dict[str, Task], options: Options) -> Iter
             by_cause[f"the queue {queue!r} isn't allowed", f"Add it to TASKS[{options.backend!r}]['QUEUES']."].append(
                 name
             )
-        if accepted is not None and serialization.registry.name_to_type.get(task.serializer) not in accepted:
-            by_cause[f"the serializer {task.serializer!r} isn't accepted", "Add it to accept_content."].append(name)
     for (cause, hint), names in by_cause.items():
         yield Error(f"{_listed(names)} can never succeed: {cause}.", hint=hint, id=f"{PREFIX}.E006")
+
+
+def _serializers(app: Celery, tasks: dict[str, Task]) -> Iterator[CheckMessage]:
+    """Libraries register tasks that a project may never send, so only the project's default serializer is an error."""
+    accepted = serialization.prepare_accept_content(app.conf.accept_content)
+    by_serializer = defaultdict(list)
+    for name, task in tasks.items():
+        if accepted is not None and serialization.registry.name_to_type.get(task.serializer) not in accepted:
+            by_serializer[task.serializer].append(name)
+    for serializer, names in by_serializer.items():
+        cause = f"the serializer {serializer!r} isn't accepted"
+        hint = "Use an accepted serializer, or add this one to accept_content."
+        if "pickle" in str(serializer):
+            hint = "Use JSON. Accepting pickle would let anyone who can write to the jobs table run code."
+        if serializer == app.conf.task_serializer:
+            yield Error(f"{_listed(names)} can never succeed: {cause}.", hint=hint, id=f"{PREFIX}.E006")
+        else:
+            text = f"{_listed(names)} would fail if sent: {cause}. A task that you never send needs no change."
+            yield Info(text, hint=hint, id=f"{PREFIX}.I008")
 
 
 def _locks(app: Celery, tasks: dict[str, Task]) -> Iterator[CheckMessage]:
@@ -234,7 +251,7 @@ def _schedules(app: Celery, options: Options) -> Iterator[CheckMessage]:
         if names:
             yield Warning(
                 f"These periodic tasks of django-celery-beat don't run: {_listed(names)}.",
-                hint="Run `manage.py pgqueue_import_beat`.",
+                hint="Stop celery beat, or they would run twice, and run `manage.py pgqueue_import_beat`.",
                 id=f"{PREFIX}.W008",
             )
 
