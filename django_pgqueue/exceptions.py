@@ -20,6 +20,7 @@ The exceptions that this package raises or records.
     ├── TaskTimeout          the task exceeded its timeout
     ├── TaskCancelled        the job was cancelled
     ├── ClaimLost            the worker no longer holds the claim
+    ├── StoppedByQuota       the task acquired a quota although its job must be snoozed
     └── Interrupted          the worker is stopping
 
     Retry, Snooze, Fail      raised by a task to choose the outcome of its attempt
@@ -139,6 +140,12 @@ class Interrupted(Interruption):
     """The worker stopped before the task had finished; the job went back to the queue."""
 
     text = "The worker stopped before the task had finished."
+
+
+class StoppedByQuota(Interruption):
+    """A quota has refused another acquire of this attempt, so the job is snoozed. Async tasks receive this too."""
+
+    text = "A quota has snoozed the job, so the task must make no more calls."
 
 
 class Retry(Exception):

@@ -2,7 +2,8 @@
 Stay within another service's rate limit: `Quota`.
 
 A caller reserves its turn with one statement, sleeps until then, and checks whether a pause has moved the turn in the
-meantime. `db.quotas` keeps the schedule. This module decides whether a caller waits, is snoozed or gets an exception.
+meantime. `db.quotas` keeps the schedule. This module decides whether a caller waits, is snoozed or gets an exception,
+and `execution.quota_use` applies that decision to the attempt's other callers.
 """
 
 import asyncio
@@ -17,7 +18,7 @@ from email.utils import parsedate_to_datetime
 from functools import partial
 from math import inf, isfinite
 from numbers import Real
-from typing import Any, TypeVar
+from typing import Any, Self, TypeVar
 
 from asgiref.sync import sync_to_async
 from django.db import connections
@@ -30,7 +31,8 @@ from .core.parsing import Duration, parse_duration, parse_integer, parse_rate
 from .core.text import short_repr
 from .db import quotas
 from .effects import default_database, is_in_effect
-from .exceptions import Interrupted, QuotaExceeded, SnoozedByQuota
+from .exceptions import Interrupted, QuotaExceeded
+from .execution import quota_warnings
 from .execution.committing import commit_alone, is_in_test
 from .execution.current import current, current_resources, test_writes
 from .sources import borrowing_connections
@@ -80,24 +82,24 @@ class Quota:
         """
         Reserve *cost* units, and wait for their turn. The reservation commits at once and is never refunded.
 
-        If the wait would exceed *max_wait*, nothing is reserved. An attempt's first call then snoozes the job, and its
-        later calls wait. Outside a job and in a Celery task, `QuotaExceeded` is raised. Inside the function of `once`,
-        every call waits.
+        If the wait would exceed *max_wait*, an attempt's first call reserves nothing and snoozes the job. Concurrent
+        calls, and later ones for this quota, then raise `StoppedByQuota`. Otherwise they wait, as every call does
+        inside the function of `once`. Outside a job and in a Celery task, too long a wait raises `QuotaExceeded`.
         """
-        acquisition = _Acquisition(self._limit, cost, self.max_wait)
-        while seconds := acquisition.next_wait():
-            with acquisition.without_timeout(seconds):
-                for nap in acquisition.naps(seconds, THREAD_NAP_SECONDS):
-                    time.sleep(nap)
+        with _Acquisition(self._limit, cost, self.max_wait, is_async=False) as acquisition:
+            while seconds := acquisition.next_wait():
+                with acquisition.without_timeout(seconds):
+                    for nap in acquisition.naps(seconds):
+                        time.sleep(nap)
 
     @alters_data
     async def aacquire(self, cost: float | Decimal = 1) -> None:
         """See acquire()."""
-        acquisition = _Acquisition(self._limit, cost, self.max_wait)
-        while seconds := await _in_thread(acquisition.next_wait):
-            with acquisition.without_timeout(seconds):
-                for nap in acquisition.naps(seconds, COROUTINE_NAP_SECONDS):
-                    await asyncio.sleep(nap)
+        with _Acquisition(self._limit, cost, self.max_wait, is_async=True) as acquisition:
+            while seconds := await _in_thread(acquisition.next_wait):
+                with acquisition.without_timeout(seconds):
+                    for nap in acquisition.naps(seconds):
+                        await asyncio.sleep(nap)
 
     @alters_data
     def pause(self, duration: Duration | datetime | bytes | None, *, default: Duration = 10) -> None:
@@ -130,7 +132,7 @@ class Quota:
 class _Acquisition:
     """One call of `Quota.acquire`."""
 
-    def __init__(self, limit: quotas.Limit, cost: Any, max_wait: float | None) -> None:
+    def __init__(self, limit: quotas.Limit, cost: Any, max_wait: float | None, *, is_async: bool) -> None:
         if isinstance(cost, bool) or not isinstance(cost, Real | Decimal):
             raise TypeError(f"The cost must be a number, not {short_repr(cost)}.")
         if (isinstance(cost, float | Decimal) and not isfinite(cost)) or cost < 0:
@@ -146,25 +148,60 @@ class _Acquisition:
         self._resources = current_resources.get()
         self._turn: quotas.Turn | None = None
         self._began = clock.now()
-        # The framework of a task source, such as Celery, would record a snooze as a failure.
-        self._raises = attempt.task_path is None or ":" in attempt.task_path
-        # A snooze would repeat what the task did after its first call, and leave an effect's outcome unknown.
-        must_wait = is_in_effect.get() or (bool(attempt.quotas) and not self._raises)
-        self._max_wait = inf if must_wait or max_wait is None else max_wait
-        if attempt.quotas is not None:
-            attempt.quotas.add(limit.name)
+        self._is_async = is_async
+        self._is_first = False
+        self._task_path = attempt.task_path or ""
+        # ``None`` without a job to snooze. The framework of a task source, such as Celery, would record a failure.
+        self._use = None if ":" in self._task_path else attempt.quotas
+        # A refusal would leave an effect's outcome unknown.
+        self._max_wait = inf if is_in_effect.get() or max_wait is None else max_wait
+
+    def __enter__(self) -> Self:
+        if self._use is not None and self._max_wait == inf:
+            self._use.has_proceeded = True
+        elif self._use is not None:
+            self._use.check(self._limit.name)
+            self._use.pending.add(self)
+        return self
+
+    def __exit__(self, *exc_info: object) -> None:
+        if self._use is not None:
+            self._use.pending.discard(self)
+
+    @property
+    def _may_snooze(self) -> bool:
+        return self._is_first and self._use is not None and not self._use.has_proceeded
 
     def next_wait(self) -> float:
         """Return the seconds to sleep before calling this again, or 0 if the caller may go ahead."""
+        use, name = self._use, self._limit.name
+        if use is None:
+            return self._query_wait(self._max_wait)
+        with nullcontext() if use.has_proceeded else use.lock:
+            self._check_others()
+            if use.first_name is None:
+                use.first_name, self._is_first = name, True
+            seconds = self._query_wait(self._max_wait if self._may_snooze else inf)
+            if not seconds:
+                use.has_proceeded = True
+        if seconds > self._max_wait and name != use.first_name:
+            quota_warnings.long_second_wait(self._task_path, name, use.first_name, seconds)
+        return seconds
+
+    def _check_others(self) -> None:
+        if self._use is not None and self._max_wait < inf:
+            self._use.check(self._limit.name)
+
+    def _query_wait(self, max_wait: float) -> float:
         if test_writes.get() is not None:
-            if self._max_wait < inf and (paused := quotas.postponed(_run, self._limit.name)):
+            if max_wait < inf and (paused := quotas.postponed(_run, self._limit.name)):
                 raise self._refusal(paused)
             return 0.0
         if self._turn is None:
-            return self._reserve(self._max_wait)
+            return self._reserve(max_wait)
         seconds = quotas.postponed(_run, self._limit.name, self._turn)
         # A job starts counting again, or one short pause would snooze all the jobs of a fully booked quota.
-        allowed = max(self._max_wait - (clock.now() - self._began), 0.0) if self._raises else self._max_wait
+        allowed = max(max_wait - (clock.now() - self._began), 0.0) if self._use is None else max_wait
         return seconds if seconds <= allowed else self._reserve(allowed)
 
     def _reserve(self, max_wait: float) -> float:
@@ -193,24 +230,31 @@ class _Acquisition:
         return HORIZON_WAITS * max(self._max_wait, turn_seconds, 1.0) * 2 ** min(self._attempt.snoozes, 30)
 
     def _refusal(self, delay: float) -> Exception:
-        return (QuotaExceeded if self._raises else SnoozedByQuota)(self._limit.name, delay)
+        return (QuotaExceeded if self._use is None else self._use.snooze)(self._limit.name, delay)
 
     def without_timeout(self, seconds: float) -> Any:
         return nullcontext() if self._resources is None else self._resources.waiting(seconds + 1)
 
-    def naps(self, seconds: float, longest: float) -> Iterator[float]:
+    def naps(self, seconds: float) -> Iterator[float]:
         """Yield sleeps that add up to *seconds*. In a worker, raise as soon as there is no point in waiting."""
         until, resources = time.monotonic() + seconds, self._resources
         while (left := until - time.monotonic()) > 0:
-            yield left if resources is None else min(left, longest)
-            if resources is None or resources.has_ended:
+            if resources is None:
+                yield left
+                continue
+            nap = min(left, COROUTINE_NAP_SECONDS if self._is_async else THREAD_NAP_SECONDS)
+            quota_warnings.note_wait(resources, self._limit.name, seconds - left, nap)
+            yield nap
+            self._check_others()
+            if resources.has_ended:
                 continue
             if resources.interruption is not None:
                 raise resources.interruption
-            if resources.stop_by < inf and self._max_wait < inf and not self._raises:
-                raise self._refusal(0.0)
-            if resources.stop_by < until:
-                raise Interrupted
+            # A job that has made no call loses nothing by returning to the queue at once.
+            if resources.stop_by < (inf if self._may_snooze else until):
+                if self._use is None:
+                    raise Interrupted
+                raise self._use.interrupt(stops_others=self._may_snooze, is_async=self._is_async)
 
 
 def _pause_seconds(duration: Any, default: Duration) -> float:

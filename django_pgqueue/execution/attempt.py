@@ -12,6 +12,7 @@ outcomes are defined in `core.outcomes`.
 import asyncio
 import concurrent.futures
 import logging
+import threading
 import time
 from collections.abc import Awaitable, Callable, Generator, Sequence
 from dataclasses import dataclass, field, replace
@@ -63,6 +64,7 @@ from django_pgqueue.tasks import MAX_TIMEOUT_SECONDS, rerouted
 
 from . import job_updates, middleware, results, tracing
 from .current import NO_ATTEMPT, CurrentAttempt, current
+from .quota_use import QuotaUse
 
 logger = logging.getLogger("django_pgqueue")
 
@@ -265,7 +267,7 @@ class RunningAttempt:
     _returned: Any = _NOT_CALLED
     _error: BaseException | None = None
     _committed: Succeeded | None = None  # by an atomic task
-    _quotas: set[str] = field(default_factory=set)
+    _quotas: QuotaUse = field(default_factory=QuotaUse)
 
     @property
     def result(self) -> JobResult:
@@ -284,6 +286,7 @@ class RunningAttempt:
 
     def call(self) -> None:
         """Call the task inside its middleware, and wait for it if it is async."""
+        self._quotas.task_thread = None if is_async(self.task.func) else threading.get_ident()
         try:
             paths = _backend(self.job.backend).settings.middleware
             context: Any = self._context() if paths or self.task.takes_context else None
@@ -366,6 +369,8 @@ class RunningAttempt:
         return CurrentAttempt(job.claim, self.executor.database, job.task_path, job.attempts, job.snoozes, self._quotas)
 
     def _succeed(self, returned: Any) -> Succeeded:
+        if self._quotas.was_refused:
+            self._quotas.task_returned(self.job.task_path)
         self.executor.check_transactions()
         if returned is None:
             return Succeeded(self.job.claim)
@@ -413,7 +418,7 @@ class RunningAttempt:
     @property
     def is_simple_success(self) -> bool:
         """Whether `conclude` neither blocks nor runs the project's code."""
-        return type(self._returned) in _PLAIN_TYPES and not self._updated
+        return type(self._returned) in _PLAIN_TYPES and not self._updated and not self._quotas.was_refused
 
     def conclude(self, backoff: Backoff | None) -> FinishedAttempt:
         """Return the finished attempt, after `call` or `acall`."""
@@ -447,10 +452,13 @@ class RunningAttempt:
         error = sanitize_exception(error)
         if is_keyboard_interrupt(error):
             raise error
+        options = options_of(self.task)
+        refusal = self._quotas.task_raised()
+        if refusal and reason is None and not isinstance(outcomes.deciding_error(error, options), DECISIONS):
+            error = refusal  # The task probably failed for lack of its calls' results.
         interruption = _interruption_behind(error, reason)
         if interruption is TaskTimeout:
             error = self._as_timeout(error)
-        options = options_of(self.task)
         backoff = backoff if options.backoff is None else options.backoff
         outcome = outcomes.outcome_for_error(self.job, error, interruption, backoff, lambda: self.result, options)
         is_failure = isinstance(outcome, Retried | Failed)  # Error trackers get all members of a group.

@@ -10,6 +10,7 @@ from django.utils import timezone
 from django_pgqueue import Quota, QuotaExceeded
 from django_pgqueue.exceptions import SnoozedByQuota
 from django_pgqueue.execution.current import CurrentAttempt, current
+from django_pgqueue.execution.quota_use import QuotaUse
 from django_pgqueue.models import Job, QuotaState
 from django_pgqueue.monitoring.doctor import examine
 from django_pgqueue.testing import advance_time, run_jobs
@@ -33,7 +34,7 @@ def wait_for_reservations(count):
 
 
 def in_attempt(function, task_path="shop.tasks.call", snoozes=0):
-    token = current.set(CurrentAttempt(None, "default", task_path, 1, snoozes, set()))
+    token = current.set(CurrentAttempt(None, "default", task_path, 1, snoozes, QuotaUse()))
     try:
         return function()
     finally:
@@ -166,7 +167,7 @@ class TestWaiting:
 
     def test_a_shutdown_ends_it_without_using_an_attempt(self, start_worker):
         Quota(**HOURLY).acquire()
-        first_call = tasks.aacquire.enqueue(HOURLY | {"max_wait": "1d"})
+        tasks.aacquire.enqueue(HOURLY | {"max_wait": "1d"})
         for task in (tasks.acquire, tasks.aacquire, tasks.acquire_in_thread, tasks.acquire_in_group):
             task.enqueue(PATIENT)
         worker = start_worker("--concurrency", "5", "--grace", "1800")
@@ -175,7 +176,7 @@ class TestWaiting:
         assert worker.stop() == 0
 
         assert list(Job.objects.values_list("status", "attempts")) == [("pending", 0)] * 5
-        assert list(Job.objects.filter(snoozes=1).values_list("pk", flat=True)) == [int(first_call.id)]
+        assert not Job.objects.filter(snoozes=1).exists()
 
     def test_a_later_call_may_finish_within_the_grace_period(self, start_worker):
         result = tasks.acquire.enqueue({"name": "api", "rate": "4/s"}, 4)

@@ -6,6 +6,7 @@ Real workers call a local API that enforces its limits. This measures, so it tak
 
 import random
 import time
+from collections import Counter
 
 import pytest
 from django.db.models import Sum
@@ -103,3 +104,32 @@ def test_a_backlog_of_many_times_max_wait_costs_few_starts(api, start_worker, ba
     print(f"\n{backlog} x max_wait: {starts:.2f} starts per job; {len(api.refused)} refusals; {used:.2f} of the quota")
     assert starts <= 3
     assert used >= 0.9
+
+
+@pytest.mark.parametrize("deploys", [0, 2])
+def test_jobs_with_many_calls_lose_none_and_repeat_only_if_interrupted(api, start_worker, deploys):
+    quota = {"name": "requests", "rate": "15/s", "max_wait": 1}
+    for number in range(12):
+        customers = list(range(number * 20, (number + 1) * 20))
+        if number % 3 == 2:
+            quota_tasks.call_in_loop.enqueue(api.url, quota, customers)
+        else:
+            quota_tasks.call_concurrently.enqueue(api.url, quota, customers, return_exceptions=number % 3 == 1)
+    for count in range(1, deploys + 1):
+        worker = start_worker("--grace", "1")
+        wait_until(lambda count=count: len(api.accepted) >= 65 * count)
+        assert worker.stop() == 0
+    start_worker()
+
+    wait_for_all_jobs()
+
+    calls = Counter(call.customer for call in api.accepted)
+    interrupted = Job.objects.filter(failed_attempts__outcome="released").distinct()
+    snoozes = Job.objects.aggregate(total=Sum("snoozes"))["total"]
+    print(
+        f"\n{deploys} deploys: {len(calls)} of 240 calls made; {calls.total() - len(calls)} repeats in "
+        f"{len(interrupted)} interrupted jobs; {snoozes} snoozes; {len(api.refused)} refusals"
+    )
+    assert len(calls) == 240
+    assert {each for each, count in calls.items() if count > 1} <= {each for job in interrupted for each in job.args[2]}
+    assert snoozes and bool(interrupted) == bool(deploys)

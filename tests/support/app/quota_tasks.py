@@ -2,6 +2,7 @@
 
 import asyncio
 import time
+from contextlib import suppress
 from urllib.error import HTTPError
 from urllib.request import urlopen
 
@@ -128,3 +129,20 @@ async def acall_unlimited(url, quota):
     if retry_after := await asyncio.to_thread(request, url, 0, 1):
         await Quota(**quota).apause(retry_after)
         raise Snooze(0)
+
+
+@task(max_attempts=1)
+def call_in_loop(url, quota, customers):
+    for customer in customers:
+        with suppress(Exception):
+            Quota(**quota).acquire()
+            request(url, customer, 1)
+
+
+@task(max_attempts=1)
+async def call_concurrently(url, quota, customers, return_exceptions):
+    async def send(customer):
+        await Quota(**quota).aacquire()
+        await asyncio.to_thread(request, url, customer, 1)
+
+    await asyncio.gather(*map(send, customers), return_exceptions=return_exceptions)

@@ -1,0 +1,85 @@
+"""
+What the calls of `Quota.acquire` in one attempt share, in whichever coroutine or thread they run.
+
+A job that is snoozed starts again from the top. So only an attempt's first acquire may be refused, and no other may go
+ahead after that, or its call would be repeated. The exceptions that say so can get lost, in ``except Exception`` or in
+``gather(return_exceptions=True)``, so the attempt also looks here when it chooses its outcome.
+"""
+
+import threading
+
+from django_pgqueue.exceptions import Interrupted, SnoozedByQuota, StoppedByQuota
+
+from . import quota_warnings
+
+
+class QuotaUse:
+    """Until the attempt *has_proceeded*, acquires hold *lock* for their queries, so each sees an earlier refusal."""
+
+    # These defaults keep a job that uses no quota cheap.
+    first_name: str | None = None  # The quota that was acquired first.
+    has_proceeded = False  # An acquire has returned, or will wait however long it takes.
+    task_thread: int | None = None  # The identifier of a sync task's thread.
+    _snooze: tuple[str, float] | None = None  # Its arguments, because the exception would keep the task's frames.
+    _is_stopped = False  # Acquires of all quotas are refused.
+    _interruptions = 0
+    _must_release = False
+
+    def __init__(self) -> None:
+        self.lock = threading.Lock()
+        self.pending: set[object] = set()  # The acquires in progress that a refusal would apply to.
+
+    # ---- for acquires
+
+    def check(self, name: str) -> None:
+        """Raise an interruption if an acquire of the quota *name* must not go on."""
+        snooze = self._snooze
+        if snooze is not None and (self._is_stopped or snooze[0] == name):  # Another quota may be a fallback.
+            self._is_stopped = True
+            raise StoppedByQuota
+        if self._is_stopped:
+            self._must_release = True
+            raise Interrupted
+
+    def snooze(self, name: str, delay: float) -> SnoozedByQuota:
+        """Record that the first acquire is refused, and return its exception."""
+        self._snooze = name, delay
+        if len(self.pending) > 1:
+            self._is_stopped = True
+        return SnoozedByQuota(name, delay)
+
+    def interrupt(self, *, stops_others: bool, is_async: bool) -> Interrupted:
+        """Record that a shutdown ends an acquire, and return its exception."""
+        if stops_others:
+            self._is_stopped = True
+        self._interruptions += 1
+        # A future may swallow it. A task that catches it in its own thread and then returns has handled the shutdown.
+        if is_async or threading.get_ident() != self.task_thread or self._interruptions > 1:
+            self._must_release = True
+        return Interrupted()
+
+    # ---- for the attempt
+
+    @property
+    def was_refused(self) -> bool:
+        return self._snooze is not None or self._must_release
+
+    def task_returned(self, task_path: str) -> None:
+        """Raise the exception that ends the attempt if the task has left out calls. It may handle a single snooze."""
+        if error := self._overriding_error():
+            raise error
+        if self._snooze is not None:
+            quota_warnings.caught_snooze(task_path, self._snooze[0])
+            self._snooze = None
+
+    def task_raised(self) -> BaseException | None:
+        """Stop the acquires that outlive a snooze. Return the exception that overrides the task's, if there is one."""
+        error = self._overriding_error()
+        if self._snooze is not None:
+            self._is_stopped = True
+        return error
+
+    def _overriding_error(self) -> BaseException | None:
+        if self._snooze is not None and self._is_stopped:
+            return SnoozedByQuota(*self._snooze)
+        return Interrupted() if self._must_release else None

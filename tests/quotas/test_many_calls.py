@@ -1,0 +1,358 @@
+"""A task that makes many calls neither repeats nor loses any, and gets a warning where it needs advice."""
+
+import asyncio
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from contextvars import copy_context
+from functools import partial
+
+import pytest
+from asgiref.sync import sync_to_async
+
+from django_pgqueue import Cancel, Quota, Snooze, once
+from django_pgqueue.core.outcomes import Cancelled, Released, Retried, Snoozed, Succeeded
+from django_pgqueue.db import quotas
+from django_pgqueue.exceptions import Interrupted, Interruption, StoppedByQuota
+from django_pgqueue.execution import quota_warnings
+from django_pgqueue.models import Job
+from django_pgqueue.testing import advance_time, run_jobs
+from tests.support.app import tasks
+from tests.support.app.models import Mark
+from tests.support.helpers import PATIENCE_SECONDS, name_of, wait_until
+from tests.support.slots import ended, submit
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+CALLS = range(4)
+
+
+@pytest.fixture(autouse=True)
+def _quick_naps_and_no_earlier_warnings(monkeypatch):
+    monkeypatch.setattr("django_pgqueue.quotas.COROUTINE_NAP_SECONDS", 0.01)
+    monkeypatch.setattr("django_pgqueue.quotas.THREAD_NAP_SECONDS", 0.01)
+    monkeypatch.setattr(quota_warnings, "_warned_at", {})
+
+
+@pytest.fixture
+def slots(make_slots):
+    started = make_slots(1)
+    yield started
+    started.announce_stop(0.0)  # ends the waits of a test that failed
+
+
+@pytest.fixture
+def turns(monkeypatch):
+    """The result of each of the tasks' tries to reserve."""
+    made, reserve = [], quotas.reserve
+
+    def record(*args):
+        turn = reserve(*args)
+        if threading.current_thread() is not threading.main_thread():
+            made.append(turn.is_reserved)
+        return turn
+
+    monkeypatch.setattr(quotas, "reserve", record)
+    return made
+
+
+def booked(**options):
+    """Return a quota whose next turn is in an hour."""
+    quota = Quota("api", "24/day", **options)
+    quota.acquire()
+    return quota
+
+
+class Client:
+    def __init__(self, quota):
+        self.quota, self.calls = quota, []
+
+    def send(self, number):
+        self.quota.acquire()
+        self.calls.append(number)
+
+    async def asend(self, number):
+        await self.quota.aacquire()
+        self.calls.append(number)
+
+
+def loop(client):
+    for number in CALLS:
+        with suppress(Exception):
+            client.send(number)
+
+
+def loop_with_bare_except(client):
+    for number in CALLS:
+        with suppress(BaseException):
+            client.send(number)
+
+
+def pool(client):
+    with ThreadPoolExecutor() as threads:
+        for number in CALLS:
+            threads.submit(copy_context().run, client.send, number)
+
+
+def own_event_loop(client):
+    asyncio.run(collect(client))
+
+
+async def async_loop(client):
+    for number in CALLS:
+        with suppress(Exception):
+            await client.asend(number)
+
+
+async def gather(client):
+    await asyncio.gather(*map(client.asend, CALLS))
+
+
+async def collect(client):
+    await asyncio.gather(*map(client.asend, CALLS), return_exceptions=True)
+
+
+async def collect_and_raise(client):
+    if any(await asyncio.gather(*map(client.asend, CALLS), return_exceptions=True)):
+        raise RuntimeError("Some calls failed.")
+
+
+async def group(client):
+    async with asyncio.TaskGroup() as members:
+        for number in CALLS:
+            members.create_task(client.asend(number))
+
+
+async def threads(client):
+    await asyncio.gather(*(asyncio.to_thread(client.send, number) for number in CALLS), return_exceptions=True)
+
+
+SYNC = [loop, loop_with_bare_except, pool, own_event_loop]
+ASYNC = [async_loop, gather, collect, collect_and_raise, group, threads]
+every_style = pytest.mark.parametrize("style", SYNC + ASYNC, ids=name_of)
+
+
+def start(slots, style, client):
+    return submit(slots, partial(style, client), tasks.act if style in SYNC else tasks.act_async)
+
+
+def outcome_of(job):
+    return type(ended(job).outcome)
+
+
+def warnings(caplog):
+    return [each.getMessage() for each in caplog.records if each.levelname == "WARNING" and "quota" in each.msg]
+
+
+class TestRefusal:
+    @every_style
+    def test_the_job_is_snoozed_before_any_call(self, slots, turns, style):
+        client = Client(booked())
+
+        outcome = ended(start(slots, style, client)).outcome
+
+        assert (type(outcome), round(outcome.delay_seconds / 3_600)) == (Snoozed, 1)
+        assert (client.calls, turns) == ([], [False])
+
+    @every_style
+    def test_without_one_each_call_gets_a_turn_even_beyond_max_wait(self, slots, turns, style, caplog):
+        client = Client(Quota("api", "50/s", max_wait=0))
+
+        assert outcome_of(start(slots, style, client)) is Succeeded
+        assert (sorted(client.calls), turns, warnings(caplog)) == ([*CALLS], [True] * len(CALLS), [])
+
+    @pytest.mark.parametrize("style", [loop, collect], ids=name_of)
+    def test_the_test_helpers_make_each_call_once_after_the_snooze(self, style):
+        client = Client(Quota("api", "1/s"))
+        client.quota.pause(600)
+        tasks.ACTS["many calls"] = partial(style, client)
+        (tasks.act if style in SYNC else tasks.act_async).enqueue("many calls")
+
+        assert [result.status for result in run_jobs(isolate=True)] == ["READY"]
+        assert [result.status for result in advance_time(600)] == ["SUCCESSFUL"]
+        assert sorted(client.calls) == [*CALLS]
+
+    def test_acquires_that_wait_for_each_other_do_not_deadlock_on_the_last_connection(self, make_slots):
+        client = Client(Quota("api", "1000/s"))
+
+        async def action():
+            await Job.objects.aexists()
+            await asyncio.gather(threads(client), sync_to_async(loop)(client), gather(client))
+
+        assert outcome_of(submit(make_slots(1, max_connections=1), action, tasks.act_async)) is Succeeded
+        assert len(client.calls) == 3 * len(CALLS)
+
+    def test_a_concurrent_acquire_of_another_quota_shares_it(self, slots):
+        first, other = Client(booked()), Client(Quota("other", "1/s"))
+
+        async def action():
+            await sync_to_async(bool)()  # from now on, its acquires run in order in one thread
+            busy = threading.Event()
+            calls = [sync_to_async(busy.wait)(), first.asend(0), other.asend(0), asyncio.to_thread(busy.set)]
+            await asyncio.gather(*calls, return_exceptions=True)
+
+        assert (outcome_of(submit(slots, action, tasks.act_async)), other.calls) == (Snoozed, [])
+
+    @pytest.mark.parametrize("is_caught", [False, True])
+    def test_a_coroutine_that_outlives_the_attempt_calls_only_if_the_job_is_done(self, slots, is_caught):
+        quota, has_ended, leftovers = Quota("api", "1000/s"), threading.Event(), []
+        quota.pause("1h")
+
+        async def late():
+            await asyncio.to_thread(has_ended.wait, PATIENCE_SECONDS)
+            await (quota if is_caught else Quota("other", "1/s")).aacquire()
+
+        async def action():
+            leftovers.append(asyncio.create_task(late()))
+            with suppress(Snooze if is_caught else ()):
+                await quota.aacquire()
+
+        ended(submit(slots, action, tasks.act_async))
+        quota.resume()
+        has_ended.set()
+
+        wait_until(leftovers[0].done)
+        assert isinstance(leftovers[0].exception(), type(None) if is_caught else StoppedByQuota)
+
+    def test_a_pause_that_snoozes_the_first_acquire_ends_the_waits_of_the_others(self, slots, monkeypatch):
+        client, reserved = Client(Quota("api", "1/s")), []
+
+        def reserve(run, limit, cost, max_wait, horizon):
+            reserved.append(len(reserved) < len(CALLS))
+            return quotas.Turn(reserved[-1], 0.01 if len(reserved) == 1 else 3_600, 3_600, 0, 0)
+
+        monkeypatch.setattr(quotas, "reserve", reserve)
+        monkeypatch.setattr(quotas, "postponed", lambda *args: 0.01 if len(reserved) < len(CALLS) else 3_600)
+
+        assert (outcome_of(start(slots, collect, client)), client.calls) == (Snoozed, [])
+
+    def test_an_atomic_task_that_swallows_it_is_rolled_back(self, slots):
+        client = Client(booked())
+
+        def action():
+            Mark.objects.create(note="all sent")
+            loop_with_bare_except(client)
+
+        assert (outcome_of(submit(slots, action, tasks.act_atomically)), Mark.objects.count()) == (Snoozed, 0)
+
+    @pytest.mark.parametrize(("swallowed", "error", "outcome"), [(2, Cancel, Cancelled), (1, ValueError, Retried)])
+    def test_a_task_may_choose_another_outcome(self, slots, swallowed, error, outcome):
+        quota = booked()
+
+        def action():
+            for _ in range(swallowed):
+                with suppress(Snooze, Interruption):
+                    quota.acquire()
+            raise error
+
+        assert outcome_of(submit(slots, action)) is outcome
+
+    @pytest.mark.parametrize(
+        "fallback",
+        [
+            lambda: None,
+            Quota("other", "1000/s").acquire,
+            Quota("api", "1000/s", max_wait=None).acquire,
+            lambda: once("call", Quota("api", "1000/s").acquire),
+        ],
+        ids=["nothing", "another quota", "no max_wait", "once"],
+    )
+    def test_a_task_that_handles_a_single_snooze_succeeds_with_one_warning(self, slots, caplog, fallback):
+        quota = Quota("api", "1000/s")
+
+        def action():
+            quota.pause("1h")
+            try:
+                quota.acquire()
+            except Snooze:
+                quota.resume()
+                fallback()
+
+        assert [outcome_of(submit(slots, action)) for _ in range(2)] == [Succeeded] * 2
+        [warning] = warnings(caplog)
+        assert "'api'" in warning and "outside the try" in warning
+
+
+class TestShutdown:
+    @every_style
+    def test_a_job_that_waits_for_its_first_turn_is_released(self, slots, turns, style):
+        client = Client(booked(max_wait="1d"))
+        job = start(slots, style, client)
+        wait_until(lambda: turns)
+
+        slots.announce_stop(time.monotonic() + 86_400)
+
+        assert (outcome_of(job), client.calls) == (Released, [])
+
+    @pytest.mark.parametrize("style", [loop, loop_with_bare_except, collect], ids=name_of)
+    def test_so_is_one_whose_later_turns_come_too_late(self, slots, style):
+        client = Client(Quota("api", "24/day"))
+        job = start(slots, style, client)
+        wait_until(lambda: client.calls)
+
+        slots.announce_stop(time.monotonic() + 600)
+
+        assert (outcome_of(job), len(client.calls)) == (Released, 1)
+
+    @pytest.mark.parametrize("style", [pool, own_event_loop, collect, threads], ids=name_of)
+    def test_so_is_one_that_loses_a_single_interruption_in_a_future(self, slots, style):
+        client = Client(Quota("api", "24/day", burst=len(CALLS) - 1))
+        job = start(slots, style, client)
+        wait_until(lambda: client.calls)
+
+        slots.announce_stop(time.monotonic() + 600)
+
+        assert (outcome_of(job), len(client.calls)) == (Released, len(CALLS) - 1)
+
+    def test_a_first_acquire_without_max_wait_may_finish(self, slots):
+        client = Client(Quota("api", "20/s", max_wait=None))
+        client.quota.acquire(4)
+        slots.announce_stop(time.monotonic() + 600)
+
+        assert (outcome_of(start(slots, gather, client)), sorted(client.calls)) == (Succeeded, [*CALLS])
+
+    def test_a_sync_task_may_handle_the_interruption(self, slots):
+        quota = booked(max_wait="1d")
+        slots.announce_stop(time.monotonic() + 600)
+
+        def action():
+            with suppress(Interrupted):
+                quota.acquire()
+
+        assert outcome_of(submit(slots, action)) is Succeeded
+
+
+class TestWarnings:
+    @pytest.mark.parametrize(("max_wait", "count"), [(60, 1), ("1d", 0), (None, 0)])
+    def test_a_second_quota_that_waits_beyond_its_max_wait(self, slots, caplog, max_wait, count):
+        scarce = booked(max_wait=max_wait)
+        slots.announce_stop(time.monotonic() + 600)
+
+        for name in ("a", "b"):
+            ended(submit(slots, lambda name=name: [Quota(name, "600/m").acquire(), scarce.acquire()]))
+
+        assert ["'api'" in each and "furthest apart" in each for each in warnings(caplog)] == [True] * count
+
+    @pytest.mark.parametrize(
+        ("waiting", "every", "waited", "seconds", "count"),
+        [
+            pytest.param(4, 1, 3, 29, 0, id="not for long"),
+            pytest.param(4, 1, 3, 300, 1, id="always"),
+            pytest.param(4, 1, 3, 3_700, 2, id="for over an hour"),
+            pytest.param(4, 6, 3, 40, 1, id="with calls in between"),
+            pytest.param(3, 1, 3, 300, 0, id="a slot is left"),
+            pytest.param(4, 1, 0, 300, 0, id="short waits"),
+            pytest.param(4, 20, 600, 300, 0, id="long work in between"),
+        ],
+    )
+    def test_slots_count_as_full_if_all_keep_waiting(self, clock, caplog, waiting, every, waited, seconds, count):
+        detector, attempts = quota_warnings.FullSlotsDetector(4), [Client(None) for _ in range(4)]
+
+        for second in range(seconds):
+            for attempt in attempts[:waiting] if second % every == 0 else ():
+                quota_warnings.note_wait(attempt, "api", waited, 0.1)
+            clock.now += 1
+            detector.check([*attempts, None])
+
+        assert len(warnings(caplog)) == count
