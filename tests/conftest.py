@@ -8,7 +8,9 @@ from unittest import mock
 import psycopg
 import pytest
 
-pytest.register_assert_rewrite("tests.support.dispatchers", "tests.support.keys_machine", "tests.support.old_workers")
+pytest.register_assert_rewrite(
+    "tests.support.dispatchers", "tests.support.keys_machine", "tests.support.old_workers", "tests.support.rows"
+)
 
 # Their system tests depend on the version of PostgreSQL or Django, or start children in different ways.
 VERSION_TESTS = (

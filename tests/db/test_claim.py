@@ -1,10 +1,11 @@
 """Which jobs a claim takes, in which order, and how it behaves alongside other claims."""
 
 from datetime import datetime, timedelta
+from functools import partial
 
 import psycopg
 import pytest
-from django.db import connections, transaction
+from django.db import connection, connections, transaction
 from django.utils import timezone
 
 from django_pgqueue.core.outcomes import Claim, ErrorRecord, Released, Retried, Succeeded
@@ -28,6 +29,7 @@ from tests.support.helpers import (
     sql,
     worker_session,
 )
+from tests.support.rows import HOUR, add_attempts, ago, from_now, insert, locked, unchanged
 
 two_connections = pytest.mark.django_db(transaction=True)
 numbered_from_one = pytest.mark.django_db(transaction=True, reset_sequences=True)
@@ -598,3 +600,100 @@ def test_isolating_errors_claims_nothing_without_ranges():
     enqueue()
 
     assert claiming.claim_isolating_errors(connections["default"], [], "owner", 10, 60.0) == ([], [])
+
+
+# ---- the same rules in every statement
+
+RANGE = claiming.QueueRange("default", 0, 0.0, 0, 0.0)
+EMPTY_RANGE = RANGE._replace(queue_name="empty")
+
+
+@pytest.fixture(params=["one range", "many ranges", "excluding", "isolating errors", "express", "beside express"])
+def variant(request):
+    return request.param
+
+
+@pytest.fixture
+def make_job(variant):
+    return partial(insert, admission="express" if variant == "express" else None)
+
+
+@pytest.fixture
+def claim_ids(variant):
+    def claim(queue_range=RANGE, excluded_ids=(), limit=10):
+        ranges = [queue_range] if variant == "one range" else [EMPTY_RANGE, queue_range]
+        excluded_ids = [*excluded_ids, 0] if variant == "excluding" else excluded_ids
+        arguments = (connection, ranges, "worker", limit, 60, excluded_ids)
+        with transaction.atomic():
+            if variant == "isolating errors":
+                return ids_of(claiming.claim_isolating_errors(*arguments)[0])
+            return ids_of(claiming.claim(*arguments, express_first="express" in variant))
+
+    return claim
+
+
+def test_only_due_pending_jobs_of_the_range_are_claimed(db, make_job, claim_ids):
+    others = [make_job(status) for status in ("running", "held", "blocked", "done")]
+    others += [make_job(queue_name="email"), make_job(priority=1), make_job(available_at=from_now(HOUR))]
+    before_cursor = make_job(available_at=ago(3 * HOUR))
+    due = make_job()
+
+    with unchanged(*others, before_cursor):
+        assert claim_ids(RANGE._replace(cursor_at=ago(2 * HOUR).timestamp())) == [due]
+
+
+def test_the_longest_due_jobs_that_are_not_excluded_are_claimed(db, make_job, claim_ids):
+    third, second, excluded, first = (make_job(available_at=ago(seconds)) for seconds in (10, 20, 30, 40))
+
+    assert claim_ids(limit=1) == [first]
+    assert claim_ids(excluded_ids=[excluded]) == [second, third]
+
+
+@two_connections
+def test_every_claim_skips_a_locked_job_but_not_a_referenced_one(make_job, claim_ids):
+    busy, referenced = make_job(), make_job()
+
+    with locked(busy), locked(referenced, mode="KEY SHARE"):
+        assert claim_ids() == [referenced]
+
+
+@pytest.mark.parametrize("limit", [1, 2, 3, 4])
+def test_the_express_jobs_of_all_queues_come_first_and_count_once(db, limit):
+    express = [insert(queue_name=name, admission="express") for name in ("default", "email")]
+    older = [insert(queue_name=name, available_at=ago(2 * HOUR)) for name in ("default", "email")]
+    ranges = [RANGE, RANGE._replace(queue_name="email")]
+
+    jobs = claiming.claim(connection, ranges, "worker", limit, 60, express_first=True)
+
+    assert sorted(ids_of(jobs)) == [*express, *older][:limit]
+
+
+def test_a_job_without_a_group_has_no_limits(db):
+    enqueue()
+
+    assert claim_one().limits is None
+
+
+def test_earlier_attempts_are_those_of_the_job_before_this_claim(db):
+    job_id = insert(attempts=1, claim_version=1)
+    job = claim_one()
+    add_attempts(job_id, 2, worker="ours")
+    add_attempts(insert("failed"), 1, worker="theirs")
+
+    assert [each.worker for each in claiming.earlier_attempts(connection, [job])[job_id]] == ["ours"]
+
+
+def test_a_claim_by_id_leaves_a_job_that_is_not_due(db):
+    assert claiming.claim_by_id(connection, insert(available_at=from_now(HOUR)), "worker", 60) is None
+
+
+def test_only_a_pending_job_of_a_group_that_is_not_due_is_scheduled_again(db):
+    early = {"lane": "order:a", "available_at": from_now(HOUR)}
+    job_id, bystander = insert(**early), insert(**early)
+    others = [insert("held", **early), insert(lane="order:a"), insert(available_at=from_now(HOUR))]
+
+    with unchanged(bystander, *others):
+        for each in (job_id, *others):
+            claiming.schedule_again(connection, each)
+
+    assert row(job_id, "status", "lane_state") == ("blocked", "scheduled")

@@ -133,7 +133,7 @@ def prune_large(connection, claims):
 OPERATIONS = {
     "claim": Operation(("pending",), claim_due),
     "claim from many ranges": Operation(("pending",), claim_due_of_many_ranges),
-    "claim express jobs first": Operation(("pending",), claim_express_first),
+    "claim express jobs first": Operation(("pending", "express"), claim_express_first),
     "claim excluding jobs": Operation(("pending",), claim_excluding),
     "claim isolating errors": Operation(("pending",), claim_isolating_errors),
     "succeed": finalizing_with(Succeeded),
@@ -188,6 +188,8 @@ def jobs_in(status, count):
         Job.objects.filter(pk__in=ids).update(available_at=Now() + timedelta(days=1))
     elif status == "repeatable":
         Job.objects.filter(pk__in=ids).update(status="done", finished_at=Now() + timedelta(days=1))
+    elif status == "express":
+        Job.objects.filter(pk__in=ids).update(admission="express")
     elif status == "held":
         Job.objects.filter(pk__in=ids).hold()
     elif status == "blocked":

@@ -6,8 +6,19 @@ import pytest
 from django.db import connection
 
 from django_pgqueue import once
-from django_pgqueue.core.outcomes import Claim, ErrorRecord, Failed, Held, Released, Retried, Snoozed, Succeeded
-from django_pgqueue.db import effects
+from django_pgqueue.core.outcomes import (
+    Cancelled,
+    Claim,
+    ErrorRecord,
+    Expired,
+    Failed,
+    Held,
+    Released,
+    Retried,
+    Snoozed,
+    Succeeded,
+)
+from django_pgqueue.db import effects, finalize
 from django_pgqueue.exceptions import ClaimLost
 from django_pgqueue.execution import attempt
 from django_pgqueue.execution.atomic import atomically
@@ -18,6 +29,7 @@ from django_pgqueue.worker.maintenance.session import MaintenanceSession
 from tests.support.app import tasks
 from tests.support.app.models import Mark
 from tests.support.helpers import claim_jobs, claim_one, enqueue, enqueue_jobs, here, row, worker_config
+from tests.support.rows import HOUR, ago, unchanged, update
 from tests.support.stand_ins import FakeChild
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -29,6 +41,8 @@ OUTCOMES = {
     "snooze": lambda claim: Snoozed(claim, 1),
     "hold": lambda claim: Held(claim, "why"),
     "fail": lambda claim: Failed(claim, ERROR),
+    "cancel": lambda claim: Cancelled(claim, ERROR),
+    "expire": Expired,
     "release": Released,
     "interrupt": lambda claim: Released(claim, started=True),
 }
@@ -55,6 +69,30 @@ def session():
     session = MaintenanceSession(worker_config())
     yield session
     session.close()
+
+
+def test_every_kind_of_outcome_is_tested():
+    assert {type(outcome_of(Claim(1, 1))) for outcome_of in OUTCOMES.values()} == set(finalize._STATUSES_AFTER)
+
+
+@pytest.mark.parametrize("count", [1, 2])
+@pytest.mark.parametrize("column", ["claim_version", "claimed_by", "claimed_at", "status", "id"])
+def test_each_part_of_the_fence_is_compared(column, count):
+    enqueue_jobs(2)
+    claims = claim_jobs(2)
+    changes = {
+        "claim_version": {"claim_version": 2},
+        "claimed_by": {"claimed_by": "other"},
+        "claimed_at": {"claimed_at": ago(HOUR)},
+        "status": {"status": "pending", "lease_until": None},
+    }
+    if column == "id":  # the second claim is valid, and differs from the first row only in its id
+        claims[0] = Claim(claims[0].job_id, 7)
+    else:
+        update(claims[0].job_id, **changes[column])
+
+    with unchanged(claims[0].job_id):
+        assert Job.objects.settle([*map(Succeeded, claims[:count])]).lost == [Succeeded(claims[0])]
 
 
 @pytest.mark.parametrize("count", [1, 3])

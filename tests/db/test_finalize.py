@@ -6,7 +6,7 @@ from datetime import timedelta
 
 import psycopg
 import pytest
-from django.db import connections, transaction
+from django.db import connection, connections, transaction
 from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
 
@@ -52,6 +52,7 @@ from tests.support.helpers import (
     wait_until,
     worker_session,
 )
+from tests.support.rows import HOUR, add_attempts, from_now, insert
 
 two_connections = pytest.mark.django_db(transaction=True)
 
@@ -1077,3 +1078,46 @@ def test_large_results_are_written_in_several_statements_of_one_transaction(monk
     assert len(result.finalized) == 5
     assert sum("return_value" in query["sql"] for query in queries) == 3
     assert [f'"{value}"' for value in Job.objects.order_by("pk").values_list("return_value", flat=True)] == results
+
+
+# ---- what an outcome leaves alone
+
+
+@two_connections
+def test_isolating_errors_locks_no_other_job():
+    claim, other = a_claim(), enqueue()
+
+    with transaction.atomic():
+        finalize_isolating_errors(connection, [Succeeded(claim)], transaction.atomic)
+
+        with second_connection() as second:
+            assert sql(second, "SELECT id FROM django_pgqueue_job FOR UPDATE SKIP LOCKED") == [(other,)]
+
+
+@pytest.mark.parametrize(("before", "after"), [("UnknownTask: a", None), ("ValueError: a", "ValueError: a")])
+def test_a_snooze_clears_only_the_error_of_an_unknown_task(db, before, after):
+    job_id = insert(last_error=before)
+
+    Job.objects.settle([Snoozed(claim_one().claim, 1)])
+
+    assert row(job_id, "last_error") == (after,)
+
+
+@pytest.mark.parametrize("started", [False, True])
+@pytest.mark.parametrize(("due_in", "delay"), [(-HOUR, 2 * HOUR), (2 * HOUR, 0)])
+def test_a_released_job_waits_for_its_delay_and_its_own_due_time(db, started, due_in, delay):
+    job_id = insert("running", available_at=from_now(due_in))
+
+    Job.objects.settle([Released(Claim(job_id, 1), delay, started)])
+
+    assert row(job_id, "available_at") > (from_now(HOUR),)
+
+
+def test_only_a_jobs_own_interruptions_use_its_refunds(db):
+    job_id = insert("running", max_refunds=1, attempts=5, claim_version=5)
+    add_attempts(job_id, 1, counted=True)
+    add_attempts(insert("done"), 1, counted=False)
+
+    Job.objects.settle([Released(Claim(job_id, 5), started=True)])
+
+    assert row(job_id, "status", "attempts") == ("pending", 4)

@@ -3,7 +3,7 @@
 from datetime import timedelta
 
 import pytest
-from django.db import connections, transaction
+from django.db import connection, connections, transaction
 from django.utils import timezone
 
 from django_pgqueue.core import backoff
@@ -33,6 +33,7 @@ from tests.support.helpers import (
     wait_until,
     worker_session,
 )
+from tests.support.rows import HOUR, ago, insert
 
 two_connections = pytest.mark.django_db(transaction=True)
 
@@ -502,12 +503,12 @@ def test_two_recoveries_share_the_expired_jobs():
     """Each job is recovered and counted once."""
     claims = [expired_job() for _ in range(4)]
     with actor() as a, actor() as b:
-        for connection in (a, b):
-            sql(connection, "BEGIN")
+        for each in (a, b):
+            sql(each, "BEGIN")
         first = leases.recover_lost(a, leases.lock_expired(a, 2))
         second = leases.recover_lost(b, leases.lock_expired(b, 500))
-        for connection in (a, b):
-            sql(connection, "COMMIT")
+        for each in (a, b):
+            sql(each, "COMMIT")
 
     assert {job.id for job in first} | {job.id for job in second} == {claim.job_id for claim in claims}
     assert (len(first), len(second)) == (2, 2)
@@ -549,3 +550,57 @@ def test_nothing_is_recovered_just_after_a_start_of_the_server_unless_the_clock_
 
         connection.execute("ROLLBACK")
     assert [job.id for job in found] == ([job_id] if is_found else [])
+
+
+# ---- finding jobs and sessions
+
+
+def test_only_the_given_jobs_that_are_cancelled_are_reported(db):
+    running, cancelled, _ = insert("running"), insert("cancelled"), insert("cancelled")
+
+    assert leases.cancelled(connection, [Claim(running, 1), Claim(cancelled, 1)]) == {cancelled}
+
+
+def test_an_excluded_job_is_not_locked_for_recovery(db):
+    excluded, other = expired_job().job_id, expired_job().job_id
+
+    assert [job.id for job in leases.lock_expired(connection, 10, excluded_ids=[excluded])] == [other]
+
+
+def test_a_lease_is_overdue_only_after_the_given_time(db):
+    job_id = insert("running", lease_until=ago(HOUR))
+
+    assert leases.overdue(connection, 2 * HOUR) is None
+    assert leases.overdue(connection, 60)[0] == job_id
+
+
+def test_a_process_owns_only_its_running_jobs(db):
+    owned, excluded = insert("running"), insert("running")
+    insert("running", claimed_by="other")
+    insert("done", claimed_by="worker")
+
+    assert [job.id for job in leases.lock_owned(connection, "worker", [excluded])] == [owned]
+    assert leases.count_owned(connection, "worker", [excluded]) == 1
+
+
+@pytest.mark.parametrize(
+    ("changes", "direct", "pooled"),
+    [({}, 1, 0), ({"state": "active"}, 1, 1), ({"since": "tomorrow"}, 1, 1), ({"suffix": "_other"}, 0, 0)],
+)
+def test_a_session_of_this_database_counts_unless_it_has_long_been_idle_in_a_pooler(db, changes, direct, pooled):
+    here(  # A temporary table hides the view of the same name.
+        "CREATE TEMPORARY TABLE pg_stat_activity AS SELECT 'child' AS application_name, %(state)s AS state,"
+        " current_database() || %(suffix)s AS datname, %(since)s::timestamptz AS state_change",
+        {"state": "idle", "since": "yesterday", "suffix": ""} | changes,
+    )
+
+    assert [leases.count_backends(connection, "child", are_pooled=each) for each in (False, True)] == [direct, pooled]
+
+
+def test_a_job_that_fails_in_recovery_keeps_its_due_time(db):
+    job_id = expired_job(max_attempts=1).job_id
+    [due] = row(job_id, "available_at")
+
+    Job.objects.recover()
+
+    assert row(job_id, "status", "available_at") == ("failed", due)
