@@ -7,9 +7,11 @@ from django.db import connection, transaction
 from django.utils import timezone
 
 from django_pgqueue.core.outcomes import Claim, Failed, Released, Retried, Succeeded
+from django_pgqueue.db import deferred_calls
+from django_pgqueue.db import enqueue as enqueueing
 from django_pgqueue.db.finalize import finalize
 from django_pgqueue.db.limits import admission
-from django_pgqueue.models import DeferredCall, Job, querysets
+from django_pgqueue.models import DeferredCall, Job, LaneCall, querysets
 from django_pgqueue.testing import run_jobs
 from tests.support.app.model_tasks import price, put, put_later, receipt, step
 from tests.support.app.worker_tasks import mark_and_wait_for
@@ -18,6 +20,7 @@ from tests.support.helpers import (
     backend,
     claim_one,
     database_alias,
+    enqueue,
     here,
     pid_of,
     row,
@@ -26,6 +29,7 @@ from tests.support.helpers import (
     wait_for_waiter,
 )
 from tests.support.limits import ERROR, admit, end, make_checks_due
+from tests.support.rows import HOUR, ago, insert, locked, unchanged, update, without_triggers
 from tests.support.workers import barrier, wait_for_mark
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -279,3 +283,141 @@ def test_requeueing_dead_letters_of_one_key_picks_the_call_that_counts(monkeypat
     changed = Job.objects.requeue()
 
     assert (changed.changed, changed.key_held, waiting()) == (1, 2, [version])
+
+
+# ---- beside other keys and tasks
+
+OTHER_KEYS = [{"task_path": "a.a"}, {"job_key": "a"}]
+
+
+def start(**key):
+    return insert("running", **{"job_key": "k"} | key)
+
+
+def defer(**changes):
+    """Make a call whose key a running job holds, and return the id of the deferred call."""
+    enqueue(**{"job_key": "k", "if_exists": "replace"} | changes)
+    return DeferredCall.objects.latest("pk").pk
+
+
+def resolve(call_id):
+    with transaction.atomic():
+        return deferred_calls.resolve(connection, [call_id])
+
+
+def finish(job_id):
+    end(Claim(job_id, 1))
+
+
+@pytest.fixture
+def other_calls():
+    """Defer calls of another task and of another key. The test must leave them alone."""
+    for key in OTHER_KEYS:
+        start(**key)
+    with unchanged(*(defer(**key) for key in OTHER_KEYS * 3), model=DeferredCall):
+        yield
+
+
+def test_a_call_is_deferred_once_and_enqueued_by_its_own_holder(other_calls):
+    insert("done", job_key="k", started_at=ago(HOUR))
+    holder = start()
+    before = DeferredCall.objects.count()
+
+    resolve(defer(args="[7]"))
+    assert DeferredCall.objects.count() == before + 1
+    finish(holder)
+
+    assert waiting() == [7]
+
+
+def test_a_new_job_supersedes_only_the_calls_of_its_key(other_calls):
+    enqueue(job_key="k", if_exists="replace", args="[7]")
+
+    assert waiting() == [7]
+
+
+def test_a_call_whose_key_is_free_is_enqueued_although_others_are_held(other_calls):
+    holder, call_id = start(), defer(args="[7]")
+    with without_triggers():
+        finish(holder)
+
+    assert resolve(call_id) == {}
+    assert waiting() == [7]
+
+
+def test_a_call_that_the_trigger_cannot_enqueue_gets_its_own_check(other_calls):
+    holder, call_id = start(), defer()
+    DeferredCall.objects.filter(pk=call_id).update(columns={})
+    LaneCall.objects.all().delete()
+
+    finish(holder)
+
+    assert LaneCall.objects.get().lane == f"deferred:{call_id}"
+
+
+def test_only_the_end_of_a_live_job_frees_a_key():
+    done, holder, _ = insert("done", job_key="k"), start(), defer()
+    LaneCall.objects.all().delete()
+
+    Job.objects.filter(pk=done).delete()
+    update(holder, finished_at=None)
+
+    assert not LaneCall.objects.exists()  # an attempt to enqueue the call would have failed and requested one
+
+
+def test_a_call_replaces_a_holder_that_was_released_in_the_meantime(monkeypatch):
+    holder = start()
+    defer_sql = enqueueing.defer_sql
+
+    def release_and_defer(variant):
+        Job.objects.release([Claim(holder, 1)])
+        return defer_sql(variant)
+
+    monkeypatch.setattr(enqueueing, "defer_sql", release_and_defer)
+
+    enqueue(job_key="k", if_exists="replace", args="[7]")
+
+    assert waiting() == [7]
+
+
+def test_a_call_is_checked_again_if_its_holder_finishes_during_the_check(monkeypatch):
+    holder, call_id = start(), defer()
+    still_live = deferred_calls._still_live
+
+    def finish_unaware_of_the_call(*arguments):
+        with without_triggers():
+            finish(holder)
+        return still_live(*arguments)
+
+    monkeypatch.setattr(deferred_calls, "_still_live", finish_unaware_of_the_call)
+
+    assert resolve(call_id) == {call_id: None}
+
+
+def test_a_locked_call_is_not_waited_for():
+    start()
+    first, busy, _, last = (defer() for _ in range(4))
+
+    with locked(busy, model=DeferredCall):
+        resolve(last)
+
+    assert sorted(DeferredCall.objects.values_list("pk", flat=True)) == [first, busy, last]
+
+
+@pytest.mark.parametrize("offset", [0, 1_000], ids=["taken", "not issued yet"])
+def test_a_reserved_id_is_not_used_after_the_sequence_was_set_back(offset):
+    holder, _ = start(), defer()
+    DeferredCall.objects.update(job_id=holder + offset)
+
+    finish(holder)
+
+    assert holder < Job.objects.get(status="pending").pk < enqueue()
+
+
+def test_a_deferred_call_joins_the_end_of_its_queue():
+    holder, _ = start(), defer()
+    earlier = enqueue()
+
+    finish(holder)
+
+    assert claim_one().id == earlier

@@ -1,6 +1,7 @@
 """Jobs that wait for other jobs."""
 
 from datetime import timedelta
+from functools import partial
 
 import pytest
 from django.db import connection, transaction
@@ -25,6 +26,8 @@ from django_pgqueue.models.dependencies import (
 from django_pgqueue.testing import run_jobs
 from tests.support.app import option_tasks as tasks
 from tests.support.helpers import InThread, actor, backend, claim_one, expire_lease, here, row, sql
+from tests.support.limits import ONE, member
+from tests.support.rows import HOUR, ago, from_now, insert, unchanged, update, without_triggers
 
 pytestmark = pytest.mark.django_db
 
@@ -603,3 +606,131 @@ def test_a_row_that_the_database_refuses_delays_no_other():
     assert ([each.id for each in result.jobs], list(result.refused)) == ([int(free.id)], [int(refused.id)])
     assert row(refused.id, "status") == ("blocked",)
     assert DependencyCheck.objects.filter(job_id=refused.id).exists()
+
+
+# ---- single steps
+
+
+def dependent(*depends_on, status="blocked", policy="wait", wait=None, **columns):
+    """Insert a job that waits for *depends_on*, without requesting a check."""
+    values = {"lane_state": "dependencies", "dependency_wait": wait or {}, "on_dependency_failure": policy}
+    with without_triggers():
+        job_id = insert(status, **values | columns)
+        JobDependency.objects.bulk_create(JobDependency(job_id=job_id, depends_on_id=each) for each in depends_on)
+    return job_id
+
+
+def run_checks(*ids):
+    DependencyCheck.objects.bulk_create(DependencyCheck(kind="job", job_id=job_id) for job_id in ids)
+    return checks.run(connection)
+
+
+def requested():
+    return sorted(DependencyCheck.objects.values_list("kind", "job_id"))
+
+
+def test_a_check_leaves_a_job_that_is_held_or_no_longer_waits():
+    ids = [dependent(status="held"), member(ONE)]
+
+    with unchanged(*ids, dependent()):
+        assert not run_checks(*ids).was_locked
+
+
+@pytest.mark.parametrize("ending", ["done", "failed"])
+def test_a_finished_job_requests_checks_only_for_the_dependents_that_it_concerns(ending):
+    finished = insert(ending)
+    watching, cancelling = dependent(finished, wait={"watching": finished}), dependent(finished, policy="cancel")
+    dependent(finished)
+    dependent(finished, status="held", wait={"watching": finished})
+    dependent(finished, policy="cancel", dependency_wait=None)
+
+    checks._Batch(connection, [checks.Check("dependents", finished)]).run()
+
+    assert requested() == [("failures", cancelling)] * (ending == "failed") + [("job", watching)]
+
+
+def test_only_open_dependencies_are_watched():
+    done, waiting = insert("done"), insert()
+
+    run_checks(dependent(done, waiting, policy="cancel"))
+
+    assert Job.objects.get(is_watched=True).pk == waiting
+
+
+@pytest.mark.parametrize(
+    ("lane", "due_in", "expected"),
+    [
+        (None, -HOUR, ("pending", None)),
+        (None, HOUR, ("pending", None)),
+        ("limit:a", -HOUR, ("blocked", None)),
+        ("limit:a", HOUR, ("blocked", "scheduled")),
+    ],
+)
+def test_a_released_job_still_waits_for_its_group_and_its_time(lane, due_in, expected):
+    due = from_now(due_in)
+    job_id = dependent(wait={"lane": lane}, available_at=due)
+
+    run_checks(job_id)
+
+    assert row(job_id, "status", "lane_state", "lane_place") == (*expected, None)
+    assert job(job_id).available_at >= max(due, ago(600))
+
+
+def test_only_the_first_batch_of_a_backlog_takes_the_newest_checks(monkeypatch):
+    sizes = []
+    monkeypatch.setattr(checks, "MAX_SECONDS", HOUR)
+    monkeypatch.setattr(checks._Batch, "run", lambda batch: sizes.append(len(batch._checks)))
+    DependencyCheck.objects.bulk_create(
+        DependencyCheck(kind="job", job_id=n, created_at=ago(n)) for n in range(3 * checks.BATCH_CHECKS + 1)
+    )
+
+    checks.run(connection)
+
+    assert sizes == [2 * checks.BATCH_CHECKS, checks.BATCH_CHECKS, 1]
+
+
+def test_a_job_can_depend_on_one_that_does_not_compete_for_its_key():
+    keyed = partial(insert, task_path=tasks.collect.module_path, job_key="k")
+
+    result = after([keyed("done"), keyed(task_path="a.a"), keyed(job_key="other")], job_key="k")
+
+    assert status(result) == "blocked"
+
+
+@pytest.mark.parametrize(
+    ("before", "changes", "expected"),
+    [
+        ("blocked", {"status": "held", "lane_state": None}, ("held", None, None)),
+        ("blocked", {"status": "pending", "admission": "forced"}, ("pending", None, None)),
+        ("held", {"status": "pending", "admission": "forced"}, ("blocked", None, "dependencies")),
+        ("blocked", {"status": "blocked", "admission": "forced"}, ("blocked", None, "dependencies")),
+        ("blocked", {"lane": "order:a"}, ("blocked", None, "dependencies")),
+        ("blocked", {"lane_state": None}, ("blocked", None, "dependencies")),
+    ],
+)
+def test_only_starting_a_blocked_job_anyway_gets_it_past_its_dependencies(before, changes, expected):
+    job_id = dependent(status=before)
+
+    with unchanged(dependent()):
+        update(job_id, **changes)
+
+    assert row(job_id, "status", "lane", "lane_state") == expected
+
+
+def test_changes_that_no_job_waits_for_request_no_check():
+    failed, unwatched = insert("failed", is_watched=True), dependent()
+    dependent(failed, unwatched)
+
+    finish([failed, unwatched], "cancelled")
+    Job.objects.filter(pk=failed).discard()
+    here("INSERT INTO django_pgqueue_jobdependency (job_id, depends_on_id) SELECT 1, 1 WHERE false")
+
+    assert (requested(), LaneCall.objects.count()) == ([], 0)
+
+
+def test_earlier_releases_keep_only_the_dependencies_of_unfinished_jobs():
+    needed, free = insert("done"), insert("done")
+    dependent(needed)
+    dependent(free, status="done")
+
+    assert here("SELECT pgqueue_needed_jobs(%s::bigint[])", [[needed, free]]) == [([needed],)]

@@ -2,6 +2,7 @@
 
 from datetime import UTC, datetime, timedelta
 from enum import IntEnum
+from functools import partial
 
 import pytest
 from asgiref.sync import async_to_sync
@@ -25,15 +26,21 @@ from tests.support.helpers import (
     PATIENCE_SECONDS,
     InThread,
     backend,
+    claim_jobs,
     database_alias,
     enqueue,
     fall_asleep,
     here,
     make_due,
+    new_job,
+    pid_of,
     row,
     second_connection,
     sql,
+    wait_for_waiter,
 )
+from tests.support.limits import ONE, admit, enqueue_in
+from tests.support.rows import ago, from_now, insert, locked, unchanged, update
 
 HOUR = timedelta(hours=1)
 
@@ -730,3 +737,98 @@ def test_transaction_notifies_once_per_queue_with_only_its_name():
                 break
 
     assert sorted(heard[:-1]) == ["default", "email"]
+
+
+# ---- the job that holds a key, in Python and in pgqueue_enqueue()
+
+
+@pytest.fixture(params=["python", "sql"])
+def enqueue_key(request):
+    if request.param == "python":
+        return lambda: enqueue(job_key="k")
+    return lambda: here("SELECT pgqueue_enqueue(%s, job_key => 'k')", [new_job().task_path])[0][0]
+
+
+@pytest.mark.parametrize("has_expired", [False, True])
+def test_the_holder_has_the_same_task_and_key_and_is_live(db, enqueue_key, has_expired):
+    keyed = partial(insert, job_key="k", expires_at=ago(60) if has_expired else None)
+    others = [keyed(task_path="a.a"), keyed(job_key="a"), keyed("done")]
+    holder = keyed()
+    others += [keyed(task_path="z.z"), keyed(job_key="z")]
+
+    with unchanged(*others):
+        job_id = enqueue_key()
+
+    assert job_id > max(others) if has_expired else job_id == holder
+
+
+def test_a_holder_that_started_in_time_keeps_its_key(db, enqueue_key):
+    insert("done")
+    holder = insert("running", job_key="k", expires_at=ago(60))
+
+    with unchanged(holder):
+        assert enqueue_key() == holder
+
+
+@pytest.mark.django_db(transaction=True)
+class TestLockOfTheHolder:
+    def test_only_a_holder_that_is_about_to_start_is_locked(self, enqueue_key):
+        insert(available_at=from_now(3_600))
+        with second_connection() as other:
+            for status, due_in, free in [("pending", 3_600, 1), ("pending", -3_600, 2), ("running", 3_600, 2)]:
+                holder = insert(status, job_key="k", available_at=from_now(due_in))
+                with transaction.atomic():
+                    enqueue_key()
+                    assert len(sql(other, "TABLE django_pgqueue_job FOR NO KEY UPDATE SKIP LOCKED")) == free
+                Job.objects.filter(pk=holder).delete()
+
+    def test_an_enqueue_does_not_wait_for_a_claim(self, enqueue_key):
+        holder = insert(job_key="k", available_at=from_now(3_600))
+
+        with locked(holder, mode="NO KEY UPDATE"), transaction.atomic():
+            assert enqueue_key() == holder
+
+    @pytest.mark.parametrize("is_cancelled", [False, True])
+    def test_an_expired_holder_that_changes_meanwhile_is_read_again(self, enqueue_key, is_cancelled):
+        holder = insert(job_key="k", expires_at=ago(60))
+
+        with transaction.atomic():
+            Job.objects.select_for_update().get()
+            call = InThread(enqueue_key)
+            wait_for_waiter(pid_of(connection))
+            if is_cancelled:
+                Job.objects.cancel()
+            else:
+                update(holder, expires_at=None)
+
+        assert call.result() == Job.objects.get(status="pending").pk
+        assert Job.objects.count() == 1 + is_cancelled
+
+
+def test_a_replacement_leaves_a_job_that_was_cancelled_before_it_started(db):
+    cancelled, holder = insert("cancelled", job_key="k"), insert(job_key="k")
+
+    with unchanged(cancelled):
+        assert enqueue(job_key="k", if_exists="replace") == holder
+
+
+def test_a_job_that_is_replaced_into_another_queue_joins_its_end(db):
+    holder, waiting = insert(job_key="k"), insert(queue_name="email")
+
+    enqueue(job_key="k", if_exists="replace", queue_name="email")
+
+    assert [claim.job_id for claim in claim_jobs(2)] == [waiting, holder]
+
+
+def test_a_replaced_job_keeps_its_place_under_a_limit(db):
+    holder, _ = enqueue(job_key="k", lane=ONE), enqueue(lane=ONE)
+
+    enqueue(job_key="k", if_exists="replace", lane=ONE)
+
+    assert admit() == [holder]
+
+
+def test_only_a_job_of_a_group_that_is_due_later_is_marked_as_scheduled(db):
+    ids = [*enqueue_in([ONE, None], run_after=from_now(3_600)), enqueue(lane=ONE, run_after=ago(3_600))]
+
+    assert [row(job_id, "lane_state") for job_id in ids] == [("scheduled",), (None,), (None,)]

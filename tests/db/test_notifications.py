@@ -8,7 +8,9 @@ from django.db import transaction
 
 from django_pgqueue.core.outcomes import Claim, ErrorRecord, Failed, Released, Retried, Snoozed, Succeeded
 from django_pgqueue.db.base import CHANNEL
-from django_pgqueue.models import Job
+from django_pgqueue.db.limits import admission
+from django_pgqueue.db.notifications import KEYS_SQL
+from django_pgqueue.models import Job, JobDependency
 from tests.support.helpers import (
     PATIENCE_SECONDS,
     claim_jobs,
@@ -17,10 +19,12 @@ from tests.support.helpers import (
     enqueue_jobs,
     expire_lease,
     fall_asleep,
+    here,
     make_due,
     second_connection,
     sql,
 )
+from tests.support.rows import HOUR, ago, from_now, insert
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -161,3 +165,56 @@ def test_polling_finds_a_job_whose_notification_was_missed():
     make_due(job_id)
 
     assert claim_one().id == job_id
+
+
+def end_a_job(**columns):
+    job_id = insert("running", **columns)
+    return lambda: Job.objects.settle([Succeeded(Claim(job_id, 1))])
+
+
+def end_the_holder_of_a_deferred_call():
+    end_it = end_a_job(job_key="held")
+    enqueue(job_key="held", if_exists="replace")
+    return end_it
+
+
+def enqueue_in_sql(run_after=None):
+    here("SELECT pgqueue_enqueue('a.b', run_after => %s)", [run_after])
+
+
+@pytest.mark.parametrize("serves", ["all queues", "its queue", None])
+def test_stored_functions_notify_only_a_worker_that_is_asleep(serves):
+    changes = {
+        "enqueue": enqueue,
+        "enqueue in SQL": enqueue_in_sql,
+        "deferred call": end_the_holder_of_a_deferred_call(),
+        "group": end_a_job(lane="order:a"),
+        "dependency": end_a_job(is_watched=True),
+    }
+    with listening(asleep=serves == "all queues") as heard, second_connection() as worker:
+        if serves == "its queue":
+            fall_asleep(worker, here(KEYS_SQL, {"queue_names": ["default"]})[0][0])
+
+        for name, change in changes.items():
+            change()
+            assert heard() == (["default"] if serves else []), name
+
+
+def test_changes_that_give_a_sleeping_worker_nothing_to_do_do_not_notify():
+    insert(job_key="later", available_at=from_now(HOUR))
+    insert("running", max_attempts=1, lease_until=ago(60))
+    done, held = insert("done", lane="order:a"), insert("held", lane="order:a")
+    end_it = end_a_job(lane="order:b")
+
+    with listening() as heard:
+        enqueue_in_sql(run_after=from_now(24 * HOUR))
+        with transaction.atomic():
+            enqueue(job_key="later")
+        Job.objects.recover()
+        Job.objects.filter(pk=done).delete()
+        insert("blocked", lane="order:a")  # an enqueue notifies by itself
+        JobDependency.objects.create(job_id=held, depends_on_id=done)
+        here(admission.SESSION_WILL_CHECK_SQL)
+        end_it()
+
+        assert heard() == []

@@ -1,5 +1,7 @@
 """Concurrency groups and helpers for the tests of ordering, concurrency limits and rate limits."""
 
+from datetime import timedelta
+
 from django.db import connection, transaction
 
 from django_pgqueue.core.keys import Group, Keys
@@ -11,6 +13,7 @@ from tests.support.helpers import (
     here,
     new_job,
 )
+from tests.support.rows import ago, insert, without_triggers
 
 ORDER = Group("order:customer:7")
 ONE = Group("limit:one", limit=1)
@@ -51,3 +54,16 @@ def run_next():
 def make_checks_due():
     """Make all future admission checks due now."""
     LaneCall.objects.update(due_at=here("SELECT clock_timestamp()")[0][0])
+
+
+def member(group, status="blocked", **columns):
+    """Insert a job of *group* in an exact state, without requesting a check, and return its id."""
+    with without_triggers():
+        return insert(status, **Keys(lane=group).columns | columns)
+
+
+def add_start(group, seconds_ago=0, **columns):
+    """Record a start that counts toward the rate of *group* for an hour, and return its id."""
+    started_at = ago(seconds_ago)
+    values = {"is_start": True, "started_at": started_at, "due_at": started_at + timedelta(hours=1)}
+    return LaneCall.objects.create(lane=group.name, **values | columns).pk

@@ -1,15 +1,17 @@
 """Admission under priorities, open transactions and backlogs: every job that could start does."""
 
 from datetime import timedelta
+from functools import partial
 
 import pytest
 from django.db import connection, transaction
 from django.utils import timezone
 
 from django_pgqueue.core.keys import Group
+from django_pgqueue.core.limits import LAST_RANK
 from django_pgqueue.core.outcomes import Released
 from django_pgqueue.db.limits import admission, offers, repair
-from django_pgqueue.models import Job, LaneFloor
+from django_pgqueue.models import Job, LaneCall, LaneFloor, LaneOffer
 from tests.support.app import tasks
 from tests.support.app.tasks import add
 from tests.support.helpers import (
@@ -31,9 +33,11 @@ from tests.support.limits import (
     end,
     enqueue_in,
     make_checks_due,
+    member,
     run_next,
 )
 from tests.support.old_workers import OldWorker
+from tests.support.rows import ago, from_now, locked, unchanged, update
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -384,3 +388,92 @@ def test_a_worker_of_the_first_release_obeys_ordering_and_limits():
         cursor.execute("UPDATE django_pgqueue_job SET status = 'pending' WHERE id = %s", [limited[0]])
 
     assert (row(limited[0], "status"), row(limited[1], "status")) == (("blocked",), ("pending",))
+
+
+def after_reading(monkeypatch, change):
+    """Make *change* between reading a group's state and writing the decision."""
+    decide = admission.decide
+
+    def change_and_decide(group):
+        monkeypatch.setattr(admission, "decide", decide)
+        change()
+        return decide(group)
+
+    monkeypatch.setattr(admission, "decide", change_and_decide)
+
+
+def test_a_job_that_is_postponed_after_it_was_read_stays_blocked(monkeypatch):
+    job_id = enqueue(lane=ORDER)
+    after_reading(monkeypatch, lambda: update(job_id, available_at=from_now(3_600)))
+
+    assert admit() == []
+
+
+@pytest.mark.parametrize("changes", [{"status": "held"}, {"admission": "forced"}, {"lane": "limit:other"}], ids=str)
+def test_a_job_that_changes_after_it_was_read_is_not_displaced(monkeypatch, changes):
+    admitted = member(ONE, "pending")
+    enqueue(lane=ONE, priority=1)
+    after_reading(monkeypatch, lambda: update(admitted, **changes))
+
+    assert admit() == []
+    assert row(admitted, "status") != ("blocked",)
+
+
+def test_an_urgent_job_displaces_only_one_job():
+    first, _ = member(TWO, "pending", priority=1), member(TWO, "pending")
+    urgent = enqueue(lane=TWO, priority=2)
+
+    with unchanged(first):
+        assert admit() == [urgent]
+
+
+def test_only_the_due_scheduled_jobs_of_a_checked_group_join_its_line():
+    scheduled = partial(member, lane_state="scheduled")
+    due = scheduled(TWO)
+    LaneCall.objects.create(lane=TWO.name, due_at=ago(1))
+
+    with unchanged(scheduled(ONE), scheduled(TWO, "held"), scheduled(TWO, available_at=from_now(3_600))):
+        assert admit() == [due]
+
+
+@pytest.mark.parametrize(
+    ("rank", "seconds_ago", "has_waited"), [(LAST_RANK, 10, True), (LAST_RANK, 90, False), (0, 10, False)]
+)
+def test_a_job_that_has_waited_for_room_is_express_and_due_from_then(rank, seconds_ago, has_waited):
+    due, checked = ago(60), ago(seconds_ago).replace(microsecond=0)
+    job_id = member(ONE, available_at=due)
+    LaneCall.objects.create(lane=ONE.name, due_at=checked, rank=rank)
+
+    admit()
+
+    assert row(job_id, "admission", "available_at") == (("express", checked) if has_waited else (None, due))
+
+
+def test_a_job_that_was_only_locked_is_not_express():
+    job_id = enqueue(lane=ONE)
+    with locked(job_id):
+        assert admit() == []
+    make_checks_due()
+
+    assert admit() == [job_id]
+    assert row(job_id, "admission") == (None,)
+
+
+def test_the_newest_check_of_a_backlog_is_skipped_if_it_is_locked(monkeypatch):
+    monkeypatch.setattr(admission, "CHECK_BATCH_SIZE", 1)
+    oldest, _, newer, newest = enqueue_in(distinct(4))
+
+    with locked(LaneCall.objects.get(job_id=newest).pk, model=LaneCall):
+        assert admit() == [oldest, newer]
+
+
+def test_an_offer_that_is_new_or_locked_is_not_accepted():
+    def offer(seconds_ago):
+        return LaneOffer.objects.create(
+            lane=f"limit:{seconds_ago}", queue_name="a", priority=0, made_at=ago(seconds_ago)
+        ).pk
+
+    busy, _, new = offer(900), offer(800), offer(0)
+
+    with locked(busy, model=LaneOffer), unchanged(busy, new, model=LaneOffer):
+        assert offers.accept(connection, 10, older_than=600) == 1

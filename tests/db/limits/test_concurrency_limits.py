@@ -7,7 +7,7 @@ from django.db import connection
 from django.utils import timezone
 
 from django_pgqueue.core.limits import OFFER_SECONDS
-from django_pgqueue.core.outcomes import Retried
+from django_pgqueue.core.outcomes import Claim, Failed, Retried, Succeeded
 from django_pgqueue.core.queues import Queues
 from django_pgqueue.db import paused_queues
 from django_pgqueue.db.limits import offers
@@ -29,6 +29,7 @@ from tests.support.limits import (
     admit,
     end,
     enqueue_in,
+    member,
 )
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -139,3 +140,22 @@ def test_jobs_of_a_paused_or_unserved_queue_do_not_hold_a_shared_limit(start_wor
     start_worker(*flags, POLL_SECONDS="3600")
 
     wait_until(lambda: Job.objects.filter(status="done").count() == 3, "the jobs of the other queue")
+
+
+def test_a_lost_claim_does_not_free_the_capacity_of_a_later_one():
+    job_id, _ = member(ONE, "running", claim_version=3), enqueue(lane=ONE)
+    Job.objects.filter(pk=job_id).cancel()
+
+    Job.objects.settle([Succeeded(Claim(job_id, 1))])
+
+    assert admit() == []
+
+
+def test_a_lost_outcome_does_not_restart_a_stopped_group():
+    enqueue_in([ORDER._replace(waits=True)] * 2)
+    claim = claim_one().claim
+    end(claim, Failed, ERROR)
+
+    assert Job.objects.settle([Succeeded(claim)]).lost
+
+    assert admit() == []

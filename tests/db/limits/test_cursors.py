@@ -6,9 +6,11 @@ from django.db import connection, transaction
 from django_pgqueue.core.outcomes import ErrorRecord, Failed
 from django_pgqueue.db import running
 from django_pgqueue.db.limits import admission
-from django_pgqueue.models import Job
+from django_pgqueue.models import Job, LaneCall, LaneFloor
 from tests.support.app.cancel_tasks import ordered
-from tests.support.helpers import InThread, claim_one, here, pid_of, second_connection, wait_for_waiter
+from tests.support.helpers import InThread, actor, claim_one, enqueue, here, pid_of, second_connection, wait_for_waiter
+from tests.support.limits import ONE, ORDER, TWO, admit, member
+from tests.support.rows import ago, unchanged, update
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -51,3 +53,62 @@ def test_a_requeued_job_is_counted_even_if_its_own_check_comes_last():
     assert claim() == [first]
     ordered.enqueue(False)
     assert claim() == []
+
+
+def set_cursor(group, job_id):
+    LaneFloor.objects.create(lane=group.name, rank=0, job_id=job_id)
+
+
+def cursors():
+    return dict(LaneFloor.objects.values_list("lane", "job_id"))
+
+
+def test_a_cursor_moves_forward_to_the_first_live_job_of_its_group():
+    member(TWO)
+    set_cursor(TWO, member(TWO, "done"))
+    member(ONE)
+    first, _ = member(TWO, "running"), member(TWO)
+
+    admission.set_cursors(connection, [TWO.name])
+
+    assert cursors() == {TWO.name: first}
+
+
+@pytest.mark.parametrize("lane_state", [None, "scheduled", "first"])
+def test_a_job_before_the_cursor_deletes_only_that_of_its_own_group(lane_state):
+    early, later = member(ORDER, lane_state=lane_state), member(TWO, lane_state="scheduled")
+    for group in (ORDER, TWO):
+        set_cursor(group, later)
+        LaneCall.objects.create(lane=group.name, due_at=ago(1))
+    if lane_state is None:
+        LaneCall.objects.create(lane=ORDER.name, due_at=ago(1), rank=0, job_id=early)
+
+    assert admit() == [early, later]
+    assert cursors() == {TWO.name: later}
+
+
+def test_a_group_that_another_worker_has_locked_keeps_its_cursor_and_its_jobs():
+    busy = enqueue(lane=TWO)
+    with actor() as other, other.transaction():
+        admission.admit(other)
+        enqueue(lane=TWO, priority=1)
+        waiting, free = enqueue(lane=TWO), enqueue(lane=ONE)
+        set_cursor(TWO, busy)
+
+        with unchanged(waiting):
+            assert admit() == [free]
+
+    assert cursors() == {TWO.name: busy}
+
+
+@pytest.mark.parametrize(
+    ("status", "priority", "stays"), [("pending", 1, False), ("pending", -1, True), ("held", 1, True)]
+)
+def test_only_raising_the_priority_of_an_admitted_job_deletes_its_cursor(status, priority, stays):
+    job_id = member(TWO, status)
+    set_cursor(TWO, job_id)
+    set_cursor(ONE, job_id)
+
+    update(job_id, priority=priority)
+
+    assert cursors().keys() == ({ONE.name, TWO.name} if stays else {ONE.name})

@@ -20,8 +20,10 @@ from tests.support.limits import (
     admit,
     end,
     make_checks_due,
+    member,
     run_next,
 )
+from tests.support.rows import ago
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -179,3 +181,11 @@ def test_on_failure_wait_also_waits_for_an_unknown_effect(waits, first_to_run):
     Job.objects.unhold()
 
     assert run_next() == ids[first_to_run]
+
+
+def test_an_urgent_job_does_not_overtake_a_retry_that_is_due():
+    retry = member(ORDER, "pending", started_at=ago(60))
+
+    enqueue(lane=ORDER, priority=100)
+
+    assert run_next() == retry

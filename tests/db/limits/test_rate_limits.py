@@ -3,12 +3,14 @@
 from datetime import timedelta
 
 import pytest
+from django.db import connection
 from django.db.models import F
 from django.utils import timezone
 
 from django_pgqueue import Unavailable, task
 from django_pgqueue.core.keys import resolve_keys
-from django_pgqueue.core.outcomes import Released, Retried, outcome_for_error
+from django_pgqueue.core.outcomes import Failed, Released, Retried, outcome_for_error
+from django_pgqueue.db.limits import admission, state
 from django_pgqueue.models import Job, LaneCall
 from tests.support.app.tasks import nothing
 from tests.support.helpers import (
@@ -24,12 +26,14 @@ from tests.support.limits import (
     ERROR,
     ORDER,
     RATE,
+    add_start,
     admit,
     end,
     enqueue_in,
     make_checks_due,
     run_next,
 )
+from tests.support.rows import HOUR, unchanged
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -173,3 +177,34 @@ def test_starts_count_for_the_current_period_only():
         started_at=F("started_at") - timedelta(minutes=1), due_at=F("due_at") - timedelta(minutes=1)
     )
     assert admit() == [hourly]
+
+
+def test_all_admitted_jobs_count_before_they_start():
+    group = RATE._replace(rate=state.MAX_SWAPPED_JOBS + 5)
+    enqueue_in([group] * group.rate)
+    assert len(admit()) == group.rate
+
+    enqueue(lane=group)
+
+    assert admit() == []
+
+
+@pytest.mark.parametrize("was_called", [False, True])
+@pytest.mark.parametrize("is_cancelled", [False, True])
+def test_only_the_start_of_a_claim_that_did_not_call_its_task_is_refunded(was_called, is_cancelled):
+    earlier = add_start(RATE, 30, job_id=enqueue(lane=RATE))
+    claim = claim_one().claim
+    if is_cancelled:
+        Job.objects.cancel()
+
+    with unchanged(earlier, model=LaneCall):
+        Job.objects.settle([Failed(claim, ERROR, was_called=was_called)])
+
+    assert LaneCall.objects.filter(is_start=True).count() == 1 + was_called
+
+
+def test_expiring_the_waits_in_a_test_changes_only_starts_that_still_count():
+    add_start(RATE, 2 * HOUR)
+    add_start(RATE, is_start=False)
+
+    assert not admission.expire_waits(connection)

@@ -1,7 +1,7 @@
 """The repair routine finds, releases and logs blocked jobs that could run, whatever the cause."""
 
 from collections import defaultdict
-from contextlib import closing, contextmanager
+from contextlib import closing
 from datetime import UTC, datetime
 from functools import partial
 
@@ -19,21 +19,23 @@ from django_pgqueue.worker.maintenance import admission_repair
 from django_pgqueue.worker.maintenance.session import MaintenanceSession
 from tests.support.app.model_tasks import price
 from tests.support.app.worker_tasks import leave_mark
-from tests.support.helpers import claim_jobs, claim_one, enqueue, enqueue_jobs, here, worker_config
-from tests.support.limits import ERROR, ORDER, RATE, TWO, admit, distinct, end, enqueue_in
+from tests.support.helpers import (
+    InThread,
+    actor,
+    claim_jobs,
+    claim_one,
+    enqueue,
+    enqueue_jobs,
+    here,
+    pausing,
+    worker_config,
+)
+from tests.support.limits import ERROR, ONE, ORDER, RATE, TWO, admit, distinct, end, enqueue_in, member
 from tests.support.monitoring import register_fake_worker
+from tests.support.rows import HOUR, from_now, insert, locked, unchanged, update, without_triggers
 from tests.support.workers import wait_for_mark
 
 pytestmark = pytest.mark.django_db(transaction=True)
-
-
-@contextmanager
-def without_triggers():
-    here("SET session_replication_role = replica")
-    try:
-        yield
-    finally:
-        here("RESET session_replication_role")
 
 
 @pytest.fixture
@@ -231,3 +233,83 @@ def test_a_worker_repairs_automatically(start_worker):
 
     wait_for_mark("ran")
     worker.wait_for_log("WARNING.*Released blocked jobs .* 'order:customer:7'")
+
+
+@pytest.mark.parametrize(
+    "create",
+    [
+        lambda: member(ONE, lane_state="scheduled"),
+        lambda: LaneFloor.objects.create(lane="a", rank=0, job_id=1),
+        lambda: LaneOffer.objects.create(lane="a", queue_name="a", priority=0),
+    ],
+)
+def test_a_pass_is_needed_only_if_there_are_rows_that_it_could_repair(create):
+    member(ONE, "pending")
+    member(ONE, "held", lane_state="first")
+    assert not scans.is_needed(connection, "this")
+
+    create()
+
+    assert scans.is_needed(connection, "this")
+
+
+def test_only_the_unlocked_stops_of_the_scanned_groups_are_restarted():
+    def stop(**changes):
+        values = {"lane": ORDER.name, "due_at": datetime(9999, 1, 1, tzinfo=UTC), "claim_version": 1}
+        return LaneCall.objects.create(**values | changes).pk
+
+    member(ORDER)
+    busy, _ = stop(), stop()
+    others = [stop(lane="a"), stop(lane="z"), stop(claim_version=None), stop(due_at=from_now(HOUR))]
+
+    with locked(busy, model=LaneCall), unchanged(*others, model=LaneCall):
+        assert scans.repair_groups(connection, None, 10).stopped_groups == [ORDER.name]
+
+
+def test_locked_rows_are_left_for_the_next_pass():
+    cursor = LaneFloor.objects.create(lane="a", rank=0, job_id=1).pk
+    offer = LaneOffer.objects.create(lane="a", queue_name="a", priority=0).pk
+
+    for scan, model, pk in [
+        (scans.delete_cursors, LaneFloor, cursor),
+        (scans.delete_offers, LaneOffer, offer),
+        (scans.unblock_ungrouped, Job, insert("blocked")),
+    ]:
+        with locked(pk, model=model), unchanged(pk, model=model):
+            scan(connection, None, 10)
+
+
+def test_unblocked_jobs_join_the_end_of_the_queue_or_wait_until_they_are_due():
+    others = [member(ONE), member(ONE, lane_state="scheduled"), insert("held", lane_state="first")]
+    others.append(insert("blocked", lane_state="dependencies"))
+    due, later = insert("blocked"), insert("blocked", lane_state="scheduled", available_at=from_now(HOUR))
+    waiting = enqueue()
+
+    with unchanged(*others):
+        assert scans.unblock_ungrouped(connection, None, 2).job_ids == [due, later]
+
+    assert [job.id for job in Job.objects.claim("worker", 10)] == [waiting, due]
+
+
+def test_a_job_that_is_held_or_joins_a_group_during_the_statement_is_not_unblocked():
+    held, grouped = insert("blocked"), insert("blocked")
+    with pausing() as pause, actor() as worker:
+        pause.stop(worker)
+        scan = InThread(lambda: scans.unblock_ungrouped(worker, None, 10))
+        pause.wait_for_arrival()
+        update(held, status="held")
+        update(grouped, lane=ORDER.name)
+        pause.go_on()
+
+        assert scan.result().job_ids == []
+
+
+def test_a_deferred_call_gets_one_check_unless_its_own_key_is_held():
+    insert(task_path="a.a", job_key="held")
+    insert(task_path="z.z", job_key="free")
+    enqueue(lane=ORDER)
+    with without_triggers():
+        for job_key in ("held", "free"):
+            DeferredCall.objects.create(job_id=0, task_path="a.a", job_key=job_key, columns={})
+
+    assert [scans.repair_deferred(connection, None, 10).job_keys for _ in range(2)] == [["free"], []]

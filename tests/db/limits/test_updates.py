@@ -4,17 +4,21 @@ import json
 from dataclasses import replace
 
 import pytest
+from django.db import connection
 
 from django_pgqueue import task
 from django_pgqueue.core.keys import UNLIMITED, Group, current_group
 from django_pgqueue.core.outcomes import Failed
+from django_pgqueue.db.limits import updates
 from django_pgqueue.models import Job, LaneCall
 from tests.support.app.deployed_tasks import call_service
 from tests.support.app.model_tasks import paced_step
 from tests.support.app.models import Mark
 from tests.support.drivers import update_limits
-from tests.support.helpers import claim_one, wait_until
-from tests.support.limits import ERROR, admit, end, run_next
+from tests.support.helpers import claim_jobs, claim_one, enqueue, row, wait_until
+from tests.support.limits import ERROR, ONE, ORDER, RATE, TWO, add_start, admit, end, member, run_next
+from tests.support.monitoring import register_fake_worker
+from tests.support.rows import HOUR, ago, from_now, insert, locked, update, without_triggers
 from tests.support.workers import barrier, wait_for_mark
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -131,3 +135,122 @@ def send(account):
 )
 def test_a_stored_key_is_kept_if_the_task_supports_it(options, stored, expected):
     assert current_group(task(**options)(send), stored, lambda: ([7], {})) == expected
+
+
+# ---- the statements
+
+THREE = TWO._replace(limit=3)
+PACED = ORDER._replace(rate=1, seconds=600.0)
+STARTED = {"started_at": ago(HOUR)}
+LATER = {"available_at": from_now(24 * HOUR)}
+
+
+def write_group(job_id, group):
+    """Run only the UPDATE. What the trigger then does has its own tests."""
+    [job] = updates.read(connection, [job_id])
+    with without_triggers():
+        assert updates.update(connection, [job._replace(lane=group)]) == {job_id}
+
+
+@pytest.mark.django_db
+@pytest.mark.parametrize(
+    ("old", "status", "columns", "new", "expected"),
+    [
+        (TWO, "pending", STARTED | {"admission": "express"}, THREE, "blocked"),
+        (TWO, "pending", LATER, THREE, "blocked scheduled"),
+        (TWO, "pending", {"admission": "forced"}, ONE, "pending forced"),
+        (TWO, "pending", {"admission": "forced"}, None, "pending"),
+        (TWO, "blocked", LATER | {"lane_state": "scheduled"}, None, "pending"),
+        (TWO, "blocked", {"lane_state": "scheduled"}, ONE, "blocked scheduled"),
+        (TWO, "running", {"admission": "express"}, THREE, "running express"),
+        (TWO, "running", {}, ORDER, "running none"),
+        (TWO, "held", {}, None, "held"),
+        (TWO, "pending", STARTED, ORDER, "blocked"),
+        (ORDER, "pending", STARTED, PACED, "pending"),
+        (ORDER, "pending", LATER, PACED, "pending"),
+        (ORDER, "blocked", STARTED, PACED, "blocked"),
+        (ORDER, "pending", {"lane_state": "first"}, PACED, "blocked first"),
+        (ORDER, "pending", {"lane_state": "first"}, TWO, "blocked"),
+    ],
+)
+def test_which_jobs_need_admission_again(old, status, columns, new, expected):
+    job_id = member(old, status, **columns)
+    due = row(job_id, "available_at")
+
+    write_group(job_id, new)
+
+    assert " ".join(filter(None, row(job_id, "status", "lane_state", "admission"))) == expected
+    assert row(job_id, "available_at") == due
+
+
+def test_a_job_that_loses_its_group_joins_the_end_of_the_queue():
+    job_id, waiting = member(TWO), enqueue()
+
+    write_group(job_id, None)
+
+    assert [claim.job_id for claim in claim_jobs(2)] == [waiting, job_id]
+
+
+@pytest.mark.django_db
+@pytest.mark.parametrize(
+    ("status", "group", "start", "becomes_due"),
+    [
+        ("pending", PACED, {}, True),
+        ("blocked", PACED, {}, False),
+        ("pending", RATE, {}, False),
+        ("pending", PACED, {"is_start": False}, False),
+        ("pending", PACED, {"due_at": from_now(HOUR)}, False),
+    ],
+)
+def test_only_a_retry_that_waits_for_the_old_rate_becomes_due(status, group, start, becomes_due):
+    job_id = member(PACED, status, **STARTED, **LATER)
+    add_start(group, **{"due_at": LATER["available_at"]} | start)
+
+    write_group(job_id, ORDER)
+
+    assert (row(job_id, "available_at") < (from_now(60),)) == becomes_due
+
+
+def test_a_job_that_is_locked_or_has_changed_since_it_was_read_is_not_updated():
+    busy, changed, free = (member(TWO) for _ in range(3))
+    jobs = updates.read(connection, [busy, changed, free, member(TWO, "done")])
+    update(changed, args=["another key"])
+
+    with locked(busy):
+        assert updates.update(connection, jobs) == {free}
+
+
+def test_the_jobs_to_update_are_the_live_ones_with_the_same_task_and_limits():
+    ids = [member(TWO, status) for status in ("running", "pending", "blocked", "held")]
+    member(TWO, "done")
+    member(TWO, "running", task_path="a.a")
+    member(THREE)
+    ungrouped = insert()
+    for status in ("blocked", "held"):
+        insert(status, dependency_wait={})
+    [job], [ungrouped_job] = updates.read(connection, ids[:1]), updates.read(connection, [ungrouped])
+
+    assert updates.with_same_limits(connection, job) == ids
+    assert updates.with_same_limits(connection, ungrouped_job) == [ungrouped]
+    assert updates.running(connection, [job]) == ids[:1]
+
+
+def test_groups_that_have_starts_are_read_in_windows():
+    ids = {}
+    for name in "abcde":
+        ids[name] = member(Group(name))
+        add_start(Group(name), is_start=name in "bde")
+
+    windows = [updates.rate_limited(connection, after, 2) for after in ("", "d")]
+
+    assert [([job.id for job in jobs], last) for jobs, last in windows] == [
+        ([ids["b"], ids["d"]], "d"),
+        ([ids["e"]], None),
+    ]
+
+
+def test_only_newer_workers_of_the_same_backend_take_over_the_update():
+    for name, backend in [("older", "default"), ("this", "default"), ("newer", "default"), ("foreign", "other")]:
+        register_fake_worker(name, named=[name], backend=backend)
+
+    assert [each["named"] for each in updates.newer_workers(connection, "default", "this")] == [["newer"]]
