@@ -14,7 +14,7 @@ from asgiref.sync import sync_to_async
 from django_pgqueue import Cancel, Quota, Snooze, once
 from django_pgqueue.core.outcomes import Cancelled, Released, Retried, Snoozed, Succeeded
 from django_pgqueue.db import quotas
-from django_pgqueue.exceptions import Interrupted, Interruption, StoppedByQuota
+from django_pgqueue.exceptions import Interrupted, Interruption, StoppedByQuota, TaskTimeout
 from django_pgqueue.execution import quota_warnings
 from django_pgqueue.models import Job
 from django_pgqueue.testing import advance_time, run_jobs
@@ -137,6 +137,14 @@ def start(slots, style, client):
     return submit(slots, partial(style, client), tasks.act if style in SYNC else tasks.act_async)
 
 
+async def in_order(*clients):
+    """Start an acquire for each client, and only then let them make their queries, in order."""
+    await sync_to_async(bool)()  # from now on, they use the task's one thread
+    busy = threading.Event()
+    calls = [sync_to_async(busy.wait)(), *(each.asend(0) for each in clients), asyncio.to_thread(busy.set)]
+    await asyncio.gather(*calls, return_exceptions=True)
+
+
 def outcome_of(job):
     return type(ended(job).outcome)
 
@@ -184,15 +192,47 @@ class TestRefusal:
         assert len(client.calls) == 3 * len(CALLS)
 
     def test_a_concurrent_acquire_of_another_quota_shares_it(self, slots):
-        first, other = Client(booked()), Client(Quota("other", "1/s"))
+        other = Client(Quota("other", "1/s"))
+
+        job = submit(slots, partial(in_order, Client(booked()), other), tasks.act_async)
+
+        assert (outcome_of(job), other.calls) == (Snoozed, [])
+
+    def test_there_is_none_beside_an_acquire_that_always_waits(self, slots, turns):
+        other = Client(Quota("other", "1/s", max_wait=None))
+
+        job = submit(slots, partial(in_order, Client(booked()), other), tasks.act_async)
+
+        wait_until(lambda: other.calls)
+        assert turns == [True, True]
+        slots.announce_stop(0.0)
+        ended(job)
+
+    def test_a_coroutine_that_acquires_just_before_the_task_returns_counts(self, slots):
+        quota, were_stopped = booked(), []
 
         async def action():
-            await sync_to_async(bool)()  # from now on, its acquires run in order in one thread
-            busy = threading.Event()
-            calls = [sync_to_async(busy.wait)(), first.asend(0), other.asend(0), asyncio.to_thread(busy.set)]
-            await asyncio.gather(*calls, return_exceptions=True)
+            with suppress(Snooze):
+                await quota.aacquire()
+            again = asyncio.create_task(quota.aacquire())
+            await asyncio.sleep(0)
+            were_stopped.append(again.done() and isinstance(again.exception(), StoppedByQuota))
 
-        assert (outcome_of(submit(slots, action, tasks.act_async)), other.calls) == (Snoozed, [])
+        assert (outcome_of(submit(slots, action, tasks.act_async)), were_stopped) == (Snoozed, [True])
+
+    def test_it_does_not_hide_a_timeout(self, slots):
+        client, is_hanging = Client(booked()), threading.Event()
+
+        async def action():
+            await collect(client)
+            is_hanging.set()
+            await asyncio.Event().wait()
+
+        job = submit(slots, action, tasks.act_async)
+        wait_until(is_hanging.is_set)
+        job.call.interrupt(TaskTimeout)
+
+        assert outcome_of(job) is Retried
 
     @pytest.mark.parametrize("is_caught", [False, True])
     def test_a_coroutine_that_outlives_the_attempt_calls_only_if_the_job_is_done(self, slots, is_caught):

@@ -204,6 +204,7 @@ def test_a_tick_between_a_change_and_its_commit_is_not_repeated(worker):
     with transaction.atomic():
         row.write(time_zone="Etc/UTC")
         wait_until(lambda: worker.work() and (progress(NAME).last_at or LONG_AGO) > row.changed_at)
+    jobs().update(job_key=None)  # as if they had finished
     worker.work()
 
     assert len({job.kwargs["at"] for job in jobs()}) == jobs().count()
@@ -249,6 +250,7 @@ class TestUpgrade:
         ScheduleProgress.objects.create(schedule=Schedule.objects.get(name="invalid"), planned_for=LONG_AGO)
 
         self.migrate()
+        assert progress("invalid").next_at is None
         worker.work()
 
         assert (jobs().count(), progress(NAME).next_at) == (0, next_tick())
