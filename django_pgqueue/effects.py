@@ -16,6 +16,7 @@ import random
 import time
 import uuid
 from collections.abc import Awaitable, Callable
+from concurrent.futures import Future
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
@@ -42,9 +43,9 @@ from .db.base import (
     is_refusal,
     run_unwrapped,
 )
-from .exceptions import ClaimLost, Fail, Hold, Snooze
+from .exceptions import ClaimLost, Fail, Hold, Interruption, Snooze
 from .execution.committing import committing, is_from_test_case, is_in_test
-from .execution.current import current
+from .execution.current import current, is_recording_effect
 
 logger = logging.getLogger("django_pgqueue")
 
@@ -129,23 +130,44 @@ async def aonce(
         error = raised
     is_in_effect.reset(token)
     try:
-        return await _await_uncancellable(sync_to_async(effect.end)(returned, error))
+        return await _record_despite_cancellation(partial(effect.end, returned, error))
     finally:
         del error  # its traceback refers to this frame, and this frame to it
 
 
-async def _await_uncancellable(awaitable: Awaitable[Any]) -> Any:
-    """Return the result of *awaitable*. If the caller is cancelled, postpone that until *awaitable* has finished."""
-    running = asyncio.ensure_future(awaitable)
-    cancelled = None
-    while not running.done():
+async def _record_despite_cancellation(record: Callable[[], Any]) -> Any:
+    """Call *record* in the thread of ``sync_to_async()``. If the caller is cancelled, postpone that until afterward."""
+    outcome: Future[Any] = Future()
+
+    def record_once(returned: None, interruption: BaseException | None) -> None:
+        if not outcome.done():
+            try:
+                outcome.set_result(record())
+            except BaseException as error:
+                outcome.set_exception(error)
+        if interruption is not None:
+            raise interruption
+
+    async def call() -> None:
+        is_recording_effect.set(True)
+        # Under ``async_to_sync()``, this runs in the thread of a sync task, which can be interrupted.
+        await sync_to_async(current.get().call_and_finalize)(lambda: None, record_once)
+
+    postponed: BaseException | None = None
+    while not outcome.done():
+        running = asyncio.ensure_future(call())
+        while not running.done():
+            try:
+                await asyncio.wait([running])
+            except asyncio.CancelledError as cancelled:
+                postponed = cancelled
         try:
-            await asyncio.wait([running])
-        except asyncio.CancelledError as error:
-            cancelled = error
-    if cancelled is not None and running.exception() is None:
-        raise cancelled
-    return running.result()
+            running.result()
+        except (asyncio.CancelledError, Interruption) as stopped:  # A loop that is closing cancels all of its tasks.
+            postponed = stopped
+    if postponed is not None:
+        raise postponed
+    return outcome.result()
 
 
 class _Effect:

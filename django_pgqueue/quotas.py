@@ -248,8 +248,7 @@ class _Acquisition:
             self._check_others()
             if resources.has_ended:
                 continue
-            if resources.interruption is not None:
-                raise resources.interruption
+            resources.raise_interruption()
             # A job that has made no call loses nothing by returning to the queue at once.
             if resources.stop_by < (inf if self._may_snooze else until):
                 if self._use is None:

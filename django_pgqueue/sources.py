@@ -188,7 +188,10 @@ def _repeat(function: Callable[[bool], T]) -> T:
             return function(is_repeated)
         except ERRORS as error:
             resources = current_resources.get()
-            if resources is None or resources.is_interrupted or not _is_outage(error):
+            if resources is None or not _is_outage(error):
+                raise
+            if resources.is_interrupted:
+                resources.raise_interruption()
                 raise
             with resources.waiting(2 * LONGEST_PAUSE_SECONDS):
                 time.sleep(outage.failed(error.__cause__ or error))

@@ -96,8 +96,8 @@ class Permit:
 
     def raise_if_interrupted(self) -> None:
         """Keep an interrupted task from starting the query that needs this permit. Nothing would cancel it."""
-        if not self.is_brief and (self.resources.has_ended if self.is_for_cleanup else self.resources.is_interrupted):
-            raise NoConnection("The task was interrupted while it waited for a database connection.")
+        if not (self.is_brief or self.is_for_cleanup) and self.resources.is_interrupted:
+            self.resources.raise_interruption()
 
     @property
     def is_for_holder(self) -> bool:
@@ -149,6 +149,8 @@ class ConnectionLimit:
                     return
                 if time.monotonic() > permit.asked_at + WAIT_SECONDS:
                     raise NoConnection(f"No database connection became free in {WAIT_SECONDS:g} s.")
+                if permit.resources.has_ended and not permit.is_brief:  # The thread is now outside the limit.
+                    return
                 self._poll(permit.server)
 
     def poll(self) -> None:

@@ -6,22 +6,31 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol
 
-from django_pgqueue.exceptions import Interruption
+from . import thread_holds
 
 if TYPE_CHECKING:
     from django_pgqueue.core.outcomes import Claim
 
 
 def call_and_finalize(function: Callable[[], Any], finalize: Callable[[Any, BaseException | None], Any]) -> Any:
-    """Call *function*, pass its return value and its exception to *finalize*, and return the result of that."""
+    """
+    Call *function*, pass its return value and its exception to *finalize*, and return the result of that.
+
+    A worker stops nothing in *finalize*. If it has cut off the output of *function*, the interruption is the exception.
+    """
     returned = error = None
     try:
-        returned = function()
+        try:
+            returned = function()
+        finally:
+            thread_holds.protect()
     except BaseException as raised:
         error = raised
+        thread_holds.protect()  # The interruption may have arrived during the first call.
     try:
         return finalize(returned, error)
     finally:
+        thread_holds.unprotect()
         del error  # Break the reference cycle between this frame and the traceback.
 
 
@@ -71,9 +80,8 @@ class AttemptResources(Protocol):
     @property
     def is_interrupted(self) -> bool: ...
 
-    @property
-    def interruption(self) -> type[Interruption] | None:
-        """The reason for which the task has been interrupted, or is about to be."""
+    def raise_interruption(self) -> None:
+        """Raise the attempt's interruption, unless there is none or the calling thread is recording an effect."""
 
     def waiting(self, seconds: float) -> AbstractContextManager[None]:
         """Suspend the task's timeout during the block, which takes at most *seconds*."""
@@ -81,6 +89,9 @@ class AttemptResources(Protocol):
 
 # ``None`` outside a worker's attempts. There, as in the logging thread, connections are not limited.
 current_resources: ContextVar[AttemptResources | None] = ContextVar("django_pgqueue_resources", default=None)
+
+# True while `aonce` queues the call that records an effect, which a worker never cancels.
+is_recording_effect: ContextVar[bool] = ContextVar("django_pgqueue_is_recording_effect", default=False)
 
 # Set while `run_jobs` runs an attempt. It collects the writes that would have committed by themselves in a worker, and
 # repeats them afterward, because on the test's connection the task may roll them back.

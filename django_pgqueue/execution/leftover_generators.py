@@ -68,7 +68,7 @@ def close(wrapper: BaseDatabaseWrapper) -> None:
 
 
 @cache
-def guard_atomic_blocks() -> None:
+def patch_atomic_exit() -> None:
     """Django ends a block on the calling thread's connection, even if the block was entered on another."""
     original: Callable[..., None] = transaction.Atomic.__exit__
 
@@ -81,7 +81,7 @@ def guard_atomic_blocks() -> None:
 
 
 @cache
-def guard_cursors() -> None:
+def patch_cursor_close() -> None:
     """
     Don't let a finalized generator wait for another thread's query in order to close its cursor.
 

@@ -5,15 +5,18 @@ import logging
 import os
 import socket
 import threading
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing, contextmanager, suppress
+from collections.abc import Callable
+from contextlib import closing, suppress
 from functools import cache
 from importlib import import_module
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import psycopg
 from django.db.backends.base.base import BaseDatabaseWrapper
 from psycopg import sql
+
+from .thread_holds import wait_while_held
 
 logger = logging.getLogger("django_pgqueue")
 
@@ -28,7 +31,7 @@ SELECT pg_terminate_backend(pid)
    AND pg_backend_pid() = {own_process_id}
 """
 
-_delays: dict[int, threading.Lock] = {}  # By thread. Each is held until `delaying_cancellation_error` ends.
+_error_hooks: WeakKeyDictionary[threading.Thread, Callable[[], None]] = WeakKeyDictionary()
 
 
 def cancel_statement(wrapper: BaseDatabaseWrapper, raw: psycopg.Connection) -> bool:
@@ -38,39 +41,41 @@ def cancel_statement(wrapper: BaseDatabaseWrapper, raw: psycopg.Connection) -> b
     *raw* is the current or a recent psycopg connection of *wrapper*.
     """
     with suppress(OSError, psycopg.Error):  # The connection was just closed, or the database is unavailable.
-        if raw.pgconn.transaction_status == psycopg.pq.TransactionStatus.ACTIVE:
+        if is_running_statement(raw):
+            patch_operational_error()
             _cancel(wrapper, raw)
             return True
     return False
 
 
-@contextmanager
-def delaying_cancellation_error(*threads: int) -> Iterator[None]:
-    """
-    Make *threads* wait for the end of the block before they raise the error of a cancelled statement.
+def is_running_statement(raw: psycopg.Connection | None) -> bool:
+    return raw is not None and raw.pgconn.transaction_status == psycopg.pq.TransactionStatus.ACTIVE
 
-    PostgreSQL may signal a session twice for one cancel request, so the next statement isn't safe until that has ended.
-    """
-    _wrap_cancellation_error()
-    with ExitStack() as stack:
-        for thread in threads:
-            stack.enter_context(delay := threading.Lock())
-            _delays[thread] = delay
-            stack.callback(_delays.pop, thread, None)
-        yield
+
+def before_next_error(thread: threading.Thread, hook: Callable[[], None]) -> None:
+    """Make *thread* call *hook*, which may raise another exception, before it raises an ``OperationalError``."""
+    _error_hooks[thread] = hook
 
 
 @cache
-def _wrap_cancellation_error() -> None:
-    """The statement is already running, so the error's constructor is the only place left for a hook."""
-    original = psycopg.errors.QueryCanceled.__init__
+def patch_operational_error() -> None:
+    """
+    Intercept the error of a statement that was cancelled, or whose session was terminated.
+
+    The statement is already running, so the error's constructor is the only place left for a hook. A thread that is
+    held waits there: PostgreSQL may signal a session twice for one cancel request, so the next statement isn't safe
+    until that request has ended.
+    """
+    original = psycopg.OperationalError.__init__
 
     def wait_and_create(*args: Any, **kwargs: Any) -> None:
-        if (delay := _delays.pop(threading.get_ident(), None)) is not None:
-            delay.acquire()  # Not an event, whose own lock an interruption could leave held.
+        wait_while_held()
+        hook = _error_hooks.pop(threading.current_thread(), None)
+        if hook is not None:
+            hook()
         original(*args, **kwargs)
 
-    psycopg.errors.QueryCanceled.__init__ = wait_and_create  # type: ignore[method-assign]
+    psycopg.OperationalError.__init__ = wait_and_create  # type: ignore[method-assign]
 
 
 def _cancel(wrapper: BaseDatabaseWrapper, raw: psycopg.Connection) -> None:

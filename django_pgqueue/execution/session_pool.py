@@ -84,8 +84,8 @@ def install(max_connections: int | None = None, *, reuse: bool = True) -> None:
         _limit = ConnectionLimit(max_connections, lambda address: len(_idle_sessions_for(address)))
         DatabaseWrapper.Database = _Driver(DatabaseWrapper.Database, reuse)  # type: ignore[assignment]
         DatabaseWrapper._close = _close_and_release  # type: ignore[attr-defined]
-        leftover_generators.guard_atomic_blocks()
-        leftover_generators.guard_cursors()
+        leftover_generators.patch_atomic_exit()
+        leftover_generators.patch_cursor_close()
         if not reuse:
             for warning in warnings_without_reuse():
                 logger.warning("%s %s", warning.msg, warning.hint)

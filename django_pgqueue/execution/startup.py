@@ -77,12 +77,12 @@ def new_context() -> Context:
 
 def run_isolated(function: Callable[..., T], *args: Any) -> T:
     """Call *function* in a `new_context` and an `error_tracker_scope`."""
+    return new_context().run(call_in_error_tracker_scope, function, *args)
 
-    def call() -> T:
-        with error_tracker_scope() or nullcontext():
-            return function(*args)
 
-    return new_context().run(call)
+def call_in_error_tracker_scope(function: Callable[..., T], *args: Any) -> T:
+    with error_tracker_scope() or nullcontext():
+        return function(*args)
 
 
 def error_tracker_scope() -> AbstractContextManager[Any] | None:

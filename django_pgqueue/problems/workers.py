@@ -153,7 +153,10 @@ def blocked_event_loops(workers: Sequence[ReportedWorker]) -> Iterator[Problem]:
                 "worker": worker.name,
                 "time": format_duration(worker.seconds_blocked),
             }
-            remedy = gettext("The worker log names the task and the line. Make that call with asyncio.to_thread().")
+            remedy = gettext(
+                "The worker log names the task and the line. Make that call with asyncio.to_thread(), or move slow "
+                "setup to a receiver of worker_process_started."
+            )
             yield Problem("blocked_event_loop", Severity.WARNING, text, remedy, WORKERS_PAGE)
 
 

@@ -43,6 +43,8 @@ USES = (
     Use("asgiref", lambda: sync, ("SyncToAsync.single_thread_executor", "SyncToAsync.threadlocal")),
     # Calling from async code in the caller's thread
     Use("asgiref", lambda: sync, ("AsyncToSync.executors",)),
+    # Cancelling the coroutines of async_to_sync()
+    Use("asgiref", lambda: sync, ("AsyncToSync.loop_thread_executors",)),
     # Reusing and limiting sessions
     Use("Django", _wrapper, ("Database", "_close", "close_at", "queries_log", "execute_wrappers")),
     Use("psycopg", _connection, ("_adapters", "lock")),

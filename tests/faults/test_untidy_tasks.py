@@ -20,7 +20,7 @@ from tests.support.app import tasks
 from tests.support.app import untidy_tasks as parts
 from tests.support.app.models import Mark
 from tests.support.helpers import here, wait_until
-from tests.support.workers import OFTEN, wait_for_status
+from tests.support.workers import OFTEN, is_alive, wait_for_status
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -71,7 +71,7 @@ class Trial:
             yield
             self._check()
 
-    def add(self, candidates, ending):
+    def add(self, candidates, ending, waits=parts.WAITS):
         """Enqueue an untidy job and a tidy one."""
         choose, number = self.random.choice, next(self._numbers)
         task, path = choose(candidates), self._folder / str(number)
@@ -82,7 +82,7 @@ class Trial:
         ]
         # The worker can only report a block that is left open in a thread of the project's own.
         messes = [each for each in messes if not (each[1] == "shared pool" and each[2].endswith("block"))]
-        wait = [choose([each for each in routes if each not in parts.FOREIGN_ROUTES]), choose([*parts.WAITS])]
+        wait = [choose([each for each in routes if each not in parts.FOREIGN_ROUTES]), choose([*waits])]
         result = (task.using(timeout=0.5) if ending == "timeout" else task).enqueue(messes, ending, wait, str(path))
         self._paths[int(result.id)] = path
         if ending == "cancel":
@@ -135,7 +135,8 @@ def test_one_child_runs_them_all_and_gets_everything_back(start_worker, trial, s
         for number in range(120):
             trial.add(SYNC + ASYNC, trial.random.choice(["return", "error"]))
             if number % (60 // slots) == 0:
-                trial.add(ASYNC, trial.random.choice(["timeout", "cancel"]))
+                # Ending a program would replace the child.
+                trial.add(ASYNC, trial.random.choice(["timeout", "cancel"]), ["compute", "query", "late query"])
 
     def excess():
         measured = zip(Usage._fields, before, Usage.of(child), ALLOWED_GROWTH, strict=True)
@@ -148,13 +149,15 @@ def test_one_child_runs_them_all_and_gets_everything_back(start_worker, trial, s
     print(before, Usage.of(child))
 
 
-def test_interrupted_sync_tasks_stop_before_their_retries(start_worker, trial, slots):
+def test_interrupted_tasks_stop_before_their_retries(start_worker, trial, slots):
     worker = start_worker("--concurrency", str(slots), "--max-connections", "8", BACKOFF="0")
 
     for _ in trial.rounds():
         for _ in range(slots + 2):
             trial.add(SYNC, trial.random.choice(["timeout", "timeout", "cancel"]))
             trial.add(SYNC + ASYNC, "error")
+        for _ in range(slots // 2 + 1):
+            trial.add(ASYNC, "timeout", ["program", "stubborn program", "pipe", "system"])
 
     assert "past its deadline" not in worker.log
 
@@ -187,12 +190,12 @@ def test_collecting_another_job_s_cursor_does_not_wait_for_its_query(start_worke
 
 
 def test_a_lasting_block_is_a_problem_and_other_jobs_move_to_a_new_child(start_worker, tmp_path):
-    worker = start_worker(**OFTEN)
+    worker = start_worker(**OFTEN, BLOCKED_SECONDS="2")
     blocking = parts.block_the_loop.enqueue(str(path := tmp_path / "blocked"))
     wait_until(path.exists)
 
     wait_for_status(parts.tidy_async.enqueue("to_thread", "moved").id, "done")
-    worker.wait_for_log(rf"claims no more jobs, because .* by job {blocking.id} .* in block_the_loop")
+    worker.wait_for_log(rf"needs to be replaced, because .* by job {blocking.id} .* in block_the_loop")
 
     wait_until(lambda: "blocked_event_loop" in [each.kind for each in find_problems()])
     path.unlink()
@@ -218,6 +221,40 @@ def test_the_program_of_a_task_that_cannot_be_interrupted_ends_with_the_child(st
     wait_for_status(result.id, "done")
 
     assert Job.objects.get().return_value is None
+
+
+def test_the_log_names_the_remedy_when_a_hung_call_restarts_another_job(start_worker, tmp_path):
+    parts.hang_in_a_thread.enqueue()
+    parts.run_in_the_shared_pool.enqueue(str(tmp_path / "runs"))
+
+    start_worker("--grace", "0.5").wait_for_log("past its deadline.*--concurrency 1 --processes N")
+
+
+@pytest.mark.parametrize(
+    ("task", "waits"), [(parts.wait_in_an_unknown_pool, ["query", "program"]), (parts.wait_in_the_event_loop, ["pipe"])]
+)
+def test_a_wait_that_cannot_be_interrupted_ends_with_the_child_unnoticed(start_worker, tmp_path, task, waits):
+    paths = [tmp_path / wait for wait in waits]
+    for path in paths:
+        task.enqueue(path.name, str(path))
+    worker = start_worker("--grace", "0.5")
+    wait_until(lambda: all(path.exists() for path in paths))
+
+    assert worker.stop() == 0
+
+    wait_until(lambda: not any(map(parts.is_waiting, paths)))
+    assert not list(tmp_path.glob("*.reacted"))
+
+
+@pytest.mark.parametrize("seconds", [0, 600], ids=["idle", "busy"])
+def test_a_process_pool_ends_with_its_child(start_worker, seconds):
+    parts.use_a_process_pool.enqueue(seconds)
+    worker = start_worker("--burst", FRESH_CHILDREN="1")
+
+    assert worker.wait() == 0
+
+    wait_until(lambda: not is_alive(Job.objects.get().return_value))
+    assert "Exit functions can use threads." in worker.log
 
 
 # ---- threads that aren't the worker's

@@ -21,7 +21,7 @@ from django_pgqueue.worker import quarantine
 from django_pgqueue.worker.child import in_flight, lifecycle
 from django_pgqueue.worker.ipc import fork_server
 from django_pgqueue.worker.maintenance import pause_watcher
-from django_pgqueue.worker.slots import blocked_loop, job
+from django_pgqueue.worker.slots import job, monitor
 from django_pgqueue.worker.slots.stopping import interrupter, programs
 from django_pgqueue.worker.supervisor import hangs, restarts, supervisor
 from tests.support.documents import DOCS, rows
@@ -119,7 +119,7 @@ INTERRUPTIONS = {
 CHILD_PROCESSES = {
     "Stalled control loop before the child is killed": [hangs.LOOP_STALLED_SECONDS],
     "Blocked interpreter before the child is killed": [hangs.UNRESPONSIVE_SECONDS],
-    "Blocked event loop before the child is replaced": [blocked_loop.LASTING_SECONDS],
+    "Blocked event loop before the child is replaced": [monitor.MAX_BLOCKED_SECONDS],
     "Running without a supervisor": [LEASE_SECONDS / 3],
     "Restart delay": [restarts.FIRST_RESTART_PAUSE_SECONDS, restarts.LONGEST_RESTART_PAUSE_SECONDS],
     "Importing the project for `--preload`": [fork_server.LOAD_SECONDS],

@@ -25,6 +25,17 @@ def ended(job):
     return job.attempted
 
 
+def stopped(job):
+    """Like `ended` for an interrupted job, which the interrupter would keep polling."""
+
+    def poll():
+        if stop := job.stop:
+            stop.poll()
+        return job.attempted
+
+    return wait_until(poll, "the attempt to stop")
+
+
 def slot_threads():
     return {str(thread.ident) for thread in threading.enumerate() if thread.name.startswith("pgqueue-slot")}
 

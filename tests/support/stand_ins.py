@@ -121,5 +121,6 @@ class RecordingCall(InterruptibleCall):
         super().__init__()
         self._on_interrupt = on_interrupt
 
-    def interrupt(self, reason: type[Interruption]) -> None:
+    def interrupt(self, reason: type[Interruption]) -> bool:
         self._on_interrupt(reason)
+        return True

@@ -118,7 +118,7 @@ class Child:
             signal_state=signal_state,
         )
         self._interrupter = Interrupter(slots.running)
-        self._monitor = SlotMonitor(slots, partial(self._request, self._ask_for_replacement))
+        self._monitor = SlotMonitor(slots, partial(self._request, self._ask_for_replacement), is_burst=config.burst)
         jobs, outcomes = InFlightJobs(slots, claim_table), OutcomeBuffer(session)
         self._progress = ProgressBatcher(session, slots, outcomes, lambda at, store: self.loop.call_at(at, store))
         self.loop: ControlLoop = ControlLoop(
@@ -215,7 +215,7 @@ class Child:
         """Do the work that must continue, about once a second, even while the loop is blocked."""
         now = clock.now()
         self._claim_table.set_vitals(interpreter_alive_at=now)
-        self._monitor.check()
+        self._monitor.check(takes_jobs=self.loop.takes_jobs)
         if self._session.is_waiting or self._login.session.is_waiting:
             self._claim_table.set_vitals(loop_alive_at=now)  # waiting for the database is not a hang; it has a timeout
         if self._is_suspect and self._deadlock.check(self.loop.jobs.unfinished()):
@@ -261,9 +261,8 @@ class Child:
                 self.loop.is_retiring = True
 
     def _ask_for_replacement(self) -> None:
-        self.loop.is_retiring = True
-        self.loop.release_unstarted()
-        self.loop.status.send(protocol.SUSPECT + protocol.RETIRING)
+        """The child keeps claiming until the supervisor has room for another and tells it to retire."""
+        self.loop.status.send(protocol.SUSPECT)
 
     def _retire_if_due(self, policy: RecyclingPolicy) -> None:
         if policy.is_due(self.loop.finished_count, self.loop.unfinished_count):
@@ -328,12 +327,9 @@ class Child:
     def _shut_down(self) -> int:
         self._stats_sender.send()
         self._interrupter.stop()
-        has_unfinished = bool(self.loop.jobs.claims)  # a task has outlasted the grace period
-        if not has_unfinished:
+        if not self.loop.jobs.claims:  # Otherwise a task has outlasted the grace period, and still needs its threads.
             self._slots.stop()
         self._reporter.stop(self._may_wait)
-        if has_unfinished or self._is_suspect:  # as late as possible, because their threads are still running
-            self._slots.abandon()
         self._session.close()
         self._watchdog.stop()
         if self._burst_rejection:

@@ -87,7 +87,7 @@ class ControlLoop:
                 self._finalize_and_claim()
             except psycopg.Error as error:
                 self._retry_at = clock.now() + self.transaction.recover_from(error)
-        self.status.report(self.claimer.idle_since if self._takes_jobs else 0.0)
+        self.status.report(self.claimer.idle_since if self.takes_jobs else 0.0)
         return self._seconds_to_sleep()
 
     def _collect_finished(self) -> None:
@@ -147,7 +147,7 @@ class ControlLoop:
     # ---- how many jobs to claim, and when
 
     @property
-    def _takes_jobs(self) -> bool:
+    def takes_jobs(self) -> bool:
         return not (self.is_stopping or self.is_drained or self.is_retiring or self.login.is_refused)
 
     @property
@@ -168,7 +168,7 @@ class ControlLoop:
 
     def _claimable_count(self) -> int:
         """Return how many jobs could be claimed. Finished jobs don't count, since they are written first."""
-        if not self._takes_jobs:
+        if not self.takes_jobs:
             return 0
         unfinished = self.unfinished_count
         allowed = self.max_jobs - self.finished_count - unfinished

@@ -1,5 +1,5 @@
 """
-Start up and shut down a child process.
+Start a child process. `exit` ends it.
 
 Standard input is a pipe from the supervisor. Its first line is a `StartMessage`; the remaining lines are commands.
 
@@ -9,15 +9,12 @@ inherited, and controls when it exits.
 The control loop runs on the main thread, except with a single slot: then tasks do, so that they can use signals.
 """
 
-import atexit
 import gc
 import logging
 import os
 import signal
 import sys
 import threading
-from collections.abc import Callable
-from contextlib import suppress
 from functools import partial
 from io import TextIOWrapper
 from typing import Any, NoReturn, TextIO
@@ -37,6 +34,7 @@ from django_pgqueue.worker.slots.stopping.main_thread import SignalState
 
 from .advice import log_advice
 from .breakpoints import explain_breakpoints
+from .exit import exit_after
 from .lifecycle import Child
 from .project import discard_connections, name_task_sessions, set_up_project
 from .schedule_sync import IMPORT_SECONDS, ScheduleSync
@@ -49,29 +47,12 @@ SWITCH_INTERVAL_SECONDS = 0.0005
 # Above this many slots the interval grows, up to Python's default, because more threads compete for the GIL.
 SWITCH_INTERVAL_SLOTS = 8
 
-ATEXIT_SECONDS = 2.0  # time allowed for the project's atexit functions
-
 
 def main(handover: Handover | None = None) -> NoReturn:
     """Run a child, then exit the process. With a *handover*, the project's launcher has started it."""
     if isinstance(sys.stdout, TextIOWrapper):  # None if it was closed
         sys.stdout.reconfigure(line_buffering=True)  # show a task's output immediately, as in a terminal
-    _exit_after(lambda: _serve(_take_over_stdin(), handover))
-
-
-def _exit_after(work: Callable[[], int]) -> NoReturn:
-    """Call *work*, and exit the process with the code that it returns. Any thread can do this."""
-    code = 1
-    try:
-        code = work()
-    except BaseException:
-        sys.excepthook(*sys.exc_info())
-    _run_exit_functions()
-    with suppress(OSError, ValueError):
-        sys.stdout.flush()
-        sys.stderr.flush()
-    # A thread that is still running must not keep the process alive, or the supervisor would renew its leases forever.
-    os._exit(code)
+    exit_after(lambda: _serve(_take_over_stdin(), handover))
 
 
 def _take_over_stdin() -> TextIO:
@@ -83,8 +64,8 @@ def _take_over_stdin() -> TextIO:
     return commands
 
 
-def _serve(commands: TextIO, handover: Handover | None) -> int:
-    """Run a control loop configured by the first line of *commands*. Return the exit code."""
+def _serve(commands: TextIO, handover: Handover | None) -> NoReturn:
+    """Run a control loop configured by the first line of *commands*, then exit the process."""
     # Unbuffered, so that the commands that follow survive a relaunch.
     with open(commands.fileno(), "rb", buffering=0, closefd=False) as pipe:
         line = handover.first_line if handover else pipe.readline().decode()
@@ -157,9 +138,9 @@ def _serve(commands: TextIO, handover: Handover | None) -> int:
         return code
 
     if config.concurrency > 1:
-        return control()
+        exit_after(control, child.loop.slots)
     # The loop's thread ends the process, because a task may never return the main thread.
-    threading.Thread(target=_exit_after, args=(control,), name="pgqueue-control", daemon=True).start()
+    threading.Thread(target=exit_after, args=(control, child.loop.slots), name="pgqueue-control", daemon=True).start()
     child.run_slot()
     while True:
         signal.pause()
@@ -207,10 +188,3 @@ def _send_process_started(config: WorkerConfig) -> None:
         errors = [raised]
     for error in errors:
         logger.error("A receiver of worker_process_started failed: %s", ErrorRecord.of(error).summary, exc_info=error)
-
-
-def _run_exit_functions() -> None:
-    """Run the atexit functions, which flush buffered logs and traces, for at most ATEXIT_SECONDS."""
-    thread = threading.Thread(target=atexit._run_exitfuncs, name="pgqueue-exit", daemon=True)
-    thread.start()
-    thread.join(ATEXIT_SECONDS)

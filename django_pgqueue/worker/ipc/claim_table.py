@@ -32,7 +32,8 @@ class ClaimState(NamedTuple):
     """
     A claim table entry. A claim is buffered, then *started*, then *finished* until its outcome has been written.
 
-    *deadline* is the timestamp by which the task must finish, or zero if it has none.
+    *deadline* is the timestamp by which the task must finish, or zero if it has none. A finished claim keeps it only if
+    the task timed out.
     """
 
     claim: Claim

@@ -100,12 +100,12 @@ class DeadChild(NamedTuple):
         return {held.claim: self._action_for(held) for held in self.held}
 
     def _action_for(self, held: ClaimState) -> RecoveryAction:
+        if (held.started or held.finished) and 0.0 < held.deadline < self.at:
+            return RecoveryAction.TIMED_OUT
         if held.finished:  # its outcome was lost, so it runs again
             return RecoveryAction.INTERRUPTED
         if not held.started:
             return RecoveryAction.UNSTARTED
-        if 0.0 < held.deadline < self.at:
-            return RecoveryAction.TIMED_OUT
         return RecoveryAction.CRASHED if self.blames_tasks else RecoveryAction.INTERRUPTED
 
 

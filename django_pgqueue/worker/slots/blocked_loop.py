@@ -32,6 +32,7 @@ class BlockDetector:
         self._task: asyncio.Task[object] | None = None
         self._warn_at: dict[str, float] = {}
         self.cause = ""  # What blocked the loop at the last check.
+        self.is_caused_by_job = False
 
     def check(self) -> float:
         """Call this about once a second. Return for how many seconds a lasting block has delayed other jobs, or 0."""
@@ -50,7 +51,9 @@ class BlockDetector:
         self._silent_for += elapsed
         if self._silent_for < WARN_SECONDS:
             return 0.0
-        self._warn(job := self._blocking_job())
+        job = self._blocking_job()
+        self.is_caused_by_job = job is not None
+        self._warn(job)
         is_alone = self._slots == 1 and job is not None
         return 0.0 if is_alone or self._blocked_for < LASTING_SECONDS else self._blocked_for
 
@@ -66,7 +69,8 @@ class BlockDetector:
             self._warn_at[place] = clock.now() + WARNING_INTERVAL_SECONDS
             logger.warning(
                 "The event loop has been blocked for %.0f s, which stalls all async tasks of this process. It is "
-                "running %s. Make blocking calls with asyncio.to_thread().",
+                "running %s. Make blocking calls with asyncio.to_thread(), and do slow setup in a receiver of "
+                "worker_process_started.",
                 self._silent_for,
                 self.cause,
             )

@@ -1,13 +1,11 @@
 """
-Keep database faults from using up a job's timeout and attempts.
+Keep database faults from using up a job's attempts.
 
-A task's timeout is suspended while it waits for a connection or a quota. The attempt is refunded if no connection
-became available, if the jobs database refused the login, or if the server is no longer the primary.
+The attempt is refunded if no connection became available, if the jobs database refused the login, or if the server is
+no longer the primary.
 """
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from math import inf
+from collections.abc import Iterator
 
 import psycopg
 from django.db import DEFAULT_DB_ALIAS
@@ -17,7 +15,7 @@ from django_pgqueue.core.backoff import Backoff, DoublingDelay, constant_seconds
 from django_pgqueue.core.errors import exception_chain
 from django_pgqueue.core.outcomes import Cancelled, Failed, Released, Retried
 from django_pgqueue.db.base import is_read_only
-from django_pgqueue.exceptions import Cancel, Fail, Interruption
+from django_pgqueue.exceptions import Cancel, Fail
 from django_pgqueue.execution import session_pool
 from django_pgqueue.execution.attempt import FinishedAttempt
 from django_pgqueue.execution.committing import is_from_second_connection
@@ -25,8 +23,6 @@ from django_pgqueue.execution.connection_limit import NoConnection
 from django_pgqueue.execution.connections import is_on_read_only_server
 
 from .job import InFlightJob
-from .resources import AttemptResources
-from .sync_calls import Threads
 
 FIRST_DELAY_SECONDS, MAX_DELAY_SECONDS = 15.0, 600.0  # The retry delay of a job that got no connection.
 
@@ -34,54 +30,6 @@ READ_ONLY_MESSAGE = "The database server became read-only while the task ran."
 LOGIN_MESSAGE = "The task could not log in to the database"
 # libpq's messages for a host rejected by target_session_attrs. A failed connection has no SQLSTATE.
 NO_PRIMARY_MESSAGES = ("session is read-only", "server is in hot standby mode")
-
-
-class JobBorrower(AttemptResources):
-    """The `AttemptResources` for an attempt of *job*. *postpone* moves the job's deadline by a number of seconds."""
-
-    def __init__(self, job: InFlightJob, postpone: Callable[[InFlightJob, float], None], threads: Threads) -> None:
-        super().__init__(threads)
-        self._job: InFlightJob | None = job
-        self._postpone = postpone
-        self._waits = 0  # The threads and coroutines of an async task may wait at the same time.
-        self._suspended_until = 0.0
-
-    def forget_job(self) -> None:
-        self._job = None  # The event loop may keep this object alive in a context.
-
-    @property
-    def is_interrupted(self) -> bool:
-        job = self._job
-        return job is None or (job.is_lost if job.call is None else job.call.reason is not None)
-
-    @property
-    def interruption(self) -> type[Interruption] | None:
-        job = self._job
-        return None if job is None else job.lost_reason or (job.call.reason if job.call else None)
-
-    @contextmanager
-    def waiting(self, seconds: float) -> Iterator[None]:
-        job = self._job
-        if job is None or (job.deadline == inf and job.soft_timeout is None):
-            yield
-            return
-        with self._lock:
-            now = clock.now()
-            before = self._suspended_until if self._waits else now
-            self._suspended_until = max(before, now + seconds)
-            self._waits += 1
-            self._move_deadline(self._suspended_until - before)
-        try:
-            yield
-        finally:
-            with self._lock:
-                self._waits -= 1
-                if not self._waits:
-                    self._move_deadline(clock.now() - self._suspended_until)
-
-    def _move_deadline(self, seconds: float) -> None:
-        if (job := self._job) is not None and not job.is_lost:
-            self._postpone(job, seconds)
 
 
 def refund_if_database_fault(

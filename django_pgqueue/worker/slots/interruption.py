@@ -34,16 +34,14 @@ from time import monotonic, sleep
 from types import FrameType
 from typing import Any
 
-import psycopg
 from django.db.backends.base.base import BaseDatabaseWrapper
-from psycopg.pq import TransactionStatus
 
 from django_pgqueue.core.errors import clear_frames, exception_chain, get_traceback
 from django_pgqueue.exceptions import Interruption
-from django_pgqueue.execution import session_pool
+from django_pgqueue.execution import session_pool, thread_holds
 from django_pgqueue.execution.connections import thread_wrappers
 from django_pgqueue.execution.current import call_and_finalize
-from django_pgqueue.execution.query_cancel import cancel_statement, delaying_cancellation_error
+from django_pgqueue.execution.query_cancel import cancel_statement, is_running_statement
 
 from .stopping import main_thread
 from .stopping.with_locks import releasing_lock
@@ -62,7 +60,7 @@ _raise_in_thread = ctypes.pythonapi.PyThreadState_SetAsyncExc
 class InterruptibleCall:
     """An interruptible call of a sync task. Create one per attempt, in the thread that will call `run`."""
 
-    __slots__ = ("_in_user_code", "_lock", "_sent", "_thread", "_wrappers", "reason", "thread")
+    __slots__ = ("_cut_off_frames", "_in_user_code", "_lock", "_sent", "_thread", "_wrappers", "reason", "thread")
 
     def __init__(self) -> None:
         self.reason: type[Interruption] | None = None  # Set by the first interruption.
@@ -73,6 +71,7 @@ class InterruptibleCall:
         self._lock = threading.RLock()
         self._in_user_code = False
         self._sent = 0
+        self._cut_off_frames: Sequence[FrameType] = ()
         self._wrappers = thread_wrappers()  # Wrappers can only be looked up from their own thread.
 
     @property
@@ -84,12 +83,16 @@ class InterruptibleCall:
         """Whether an exception may have arrived at an arbitrary point."""
         return self.reason is not None or self._sent > 0
 
+    @property
+    def was_sent_exception(self) -> bool:
+        return self._sent > 0
+
     def run(self, function: Callable[..., Any], arguments: Sequence[Any] = ()) -> Any:
         """
         Call *function* with *arguments*, and return its value or propagate its exception.
 
         No interruption arrives in the thread after this method has exited. If the function returns before a pending
-        interruption arrives, the return value wins and the interruption is discarded.
+        interruption arrives, the return value wins and the interruption is discarded, except after `cut_off`.
         """
         returned: dict[None, Any] = defaultdict(partial(function, *arguments) if arguments else function)
         error: BaseException | None = None
@@ -114,7 +117,8 @@ class InterruptibleCall:
             if error is None:
                 error = last
             self._leave_user_code()
-        if returned:
+        was_cut_off, self._cut_off_frames = bool(self._cut_off_frames), ()
+        if returned and not (was_cut_off and error is not None):
             return returned[None]
         assert error is not None
         if self.was_interrupted:
@@ -130,7 +134,7 @@ class InterruptibleCall:
         """Return the function's current frames and line numbers, innermost first. Safe to call from any thread."""
         return traceback.walk_stack(sys._current_frames().get(self._thread))
 
-    def loops(self) -> list[asyncio.BaseEventLoop]:
+    def loops(self) -> list[asyncio.AbstractEventLoop]:
         """Return the event loops that the function is running, as in ``asyncio.run()``."""
         run_forever = asyncio.BaseEventLoop.run_forever.__code__
         found = (frame.f_locals.get("self") for frame, _line in self.frames() if frame.f_code is run_forever)
@@ -145,7 +149,7 @@ class InterruptibleCall:
         *finalize* does not count as user code, so no interruption arrives between the return of *function* and the end
         of *finalize*. An interruption that came too late for *function* is raised afterwards.
         """
-        if self._thread != threading.get_ident():  # Other threads of the task are never interrupted.
+        if self._thread != threading.get_ident():
             return call_and_finalize(function, finalize)
         before = self.reason, self._sent
         returned = error = None
@@ -160,32 +164,64 @@ class InterruptibleCall:
             if self._sent:  # Nothing would interrupt *finalize* while it waits for a lock that was left behind.
                 for wrapper in list(self._wrappers):
                     _unlock(wrapper)
+            thread_holds.protect()
             finalized = finalize(returned, error)
         finally:
+            thread_holds.unprotect()
             del error  # Break the reference cycle between this frame and the traceback.
             self._in_user_code = True
         if has_returned and self.reason is not None and before != (self.reason, self._sent):
             raise self.reason
         return finalized
 
-    def interrupt(self, reason: type[Interruption]) -> None:
+    def call_uninterrupted(self, function: Callable[[], Any]) -> Any:
+        """From inside the task, return ``function()``. An interruption arrives before or after that call."""
+
+        def call(returned: None, interruption: BaseException | None) -> Any:
+            if interruption is not None:
+                raise interruption
+            return function()
+
+        return self.call_and_finalize(lambda: None, call)
+
+    def announce(self, reason: type[Interruption]) -> bool:
+        """Record that the function is about to be interrupted for *reason*. Return ``False`` if it can't be."""
+        with self._lock:
+            if not self._in_user_code or self._sent >= MAX_SENDS:
+                return False
+            self.reason = self.reason or reason
+            return True
+
+    def interrupt(self, reason: type[Interruption]) -> bool:
         """
-        Raise *reason* in the function if it is still running. Call this from another thread.
+        Raise *reason* in the function if it is still running, and return whether it was. Call this from another thread.
 
         This may block for several seconds while it cancels the function's running statements.
         """
         if self._sent and self._in_user_code and any(map(_unlock, list(self._wrappers))):
-            return  # The earlier exception can now propagate.
-        with self._lock:
-            if not self._in_user_code or self._sent >= MAX_SENDS:
-                return
-            self.reason = self.reason or reason
-        with delaying_cancellation_error(self._thread):
+            return False  # The earlier exception can now propagate.
+        with thread_holds.holding(self.thread):
+            if not self.announce(reason):
+                return False
             self.cancel_statements()
             self._wait_for_submit()
             with self._lock:
-                if self._in_user_code and self._sent < MAX_SENDS:
-                    self._send(self.reason)
+                may_send = self._in_user_code and self._sent < MAX_SENDS
+                if may_send:
+                    self._send(self.reason or reason)
+                return may_send
+
+    def cut_off(self) -> None:
+        """
+        Record that work for which the function may be waiting is about to be ended, so its result may be incomplete.
+
+        After the end of a pipe, functions can return before the pending exception arrives. It would then arrive in the
+        destructor of a local ``Popen``, where Python ignores it. Keeping the frames keeps their variables alive.
+        """
+        frames = frames_of(self.thread)
+        with self._lock:
+            if self._in_user_code:
+                self._cut_off_frames = frames
 
     def raise_softly(self, exception_class: type[BaseException]) -> bool:
         """
@@ -200,7 +236,7 @@ class InterruptibleCall:
 
     def cancel_statements(self) -> None:
         """Cancel the statements that the function is waiting for. This may block for several seconds."""
-        cancel_statements([(wrapper, wrapper.connection) for wrapper in list(self._wrappers)])
+        cancel_statements(self._wrappers)
 
     def _wait_for_submit(self) -> None:
         """A pool that is interrupted while it starts a thread never records that thread, so it wouldn't wait for it."""
@@ -210,11 +246,10 @@ class InterruptibleCall:
 
     def _send(self, exception_class: type[BaseException]) -> None:
         self._sent += 1
-        _raise_in_thread(ctypes.c_ulong(self._thread), ctypes.py_object(releasing_lock(exception_class)))
-        main_thread.wake(self._thread)
+        raise_in(self.thread, exception_class)
         for loop in self.loops():  # An idle event loop runs no Python code either.
             with suppress(RuntimeError):  # It has just been closed.
-                loop.call_soon_threadsafe(bool)
+                loop.call_soon_threadsafe(lambda: None)
 
     def _leave_user_code(self) -> None:
         """Leave user code, and ensure that no exception arrives in this thread afterwards."""
@@ -245,15 +280,22 @@ _REPLACEMENT = ctypes.py_object(_Replacement)
 
 
 class CancellableCall:
-    """An interruptible call of an async task. Await `run` once, in the loop that *call_soon* reaches."""
+    """
+    An interruptible call of an async task. Await `run` once, in the loop that *call_soon* reaches.
 
-    __slots__ = ("_call_soon", "_sent", "reason", "task", "thread")
+    *cancelled_tasks* returns the asyncio tasks that were cancelled along with it and are still cleaning up.
+    """
 
-    def __init__(self, call_soon: Callable[..., object]) -> None:
+    __slots__ = ("_call_soon", "_cancelled_tasks", "_sent", "reason", "task", "thread")
+
+    def __init__(
+        self, call_soon: Callable[..., object], cancelled_tasks: Callable[[], list[asyncio.Task[Any]]]
+    ) -> None:
         self.reason: type[Interruption] | None = None  # Set by the first interruption.
         self.task: asyncio.Task[Any] | None = None  # While it is in user code.
         self.thread: threading.Thread | None = None  # The loop's.
         self._call_soon = call_soon
+        self._cancelled_tasks = cancelled_tasks
         self._sent = 0
 
     @property
@@ -268,9 +310,17 @@ class CancellableCall:
         except asyncio.CancelledError as cancelled:
             if self.reason is None:
                 raise
+            await self._wait_for_cleanup()
             raise self.reason from cancelled
         finally:
             self.task = None
+
+    async def _wait_for_cleanup(self) -> None:
+        """A cancelled ``gather()`` raises as soon as one member has ended. The others still need the job's session."""
+        tasks = self._cancelled_tasks()
+        if tasks and self._sent < MAX_SENDS:
+            with suppress(asyncio.CancelledError):  # The next interruption ends the wait.
+                await asyncio.wait(tasks)
 
     def frames(self) -> Iterable[tuple[FrameType, int]]:
         """Return the coroutine's current frames and line numbers, innermost first. Safe to call from any thread."""
@@ -281,16 +331,34 @@ class CancellableCall:
             awaitable = awaitable.cr_await
         return reversed(frames)
 
-    def interrupt(self, reason: type[Interruption]) -> None:
-        """Cancel the coroutine if it is still running. Call this from another thread."""
+    def interrupt(self, reason: type[Interruption]) -> bool:
+        """Cancel the coroutine if it is still running, and return whether it was. Call this from another thread."""
+        is_running = self.is_in_user_code
         with suppress(RuntimeError):  # The loop is closed.
             self._call_soon(self._cancel, reason)
+        return is_running
+
+    def cut_off(self) -> None:
+        """Do nothing: a coroutine gets its cancellation before the result of any call that is stopped afterward."""
 
     def _cancel(self, reason: type[Interruption]) -> None:
         if self.task is not None and self._sent < MAX_SENDS:
             self.reason = self.reason or reason
             self._sent += 1
             self.task.cancel()
+
+
+def raise_in(thread: threading.Thread, exception_class: type[BaseException]) -> None:
+    """Raise *exception_class* in *thread* when it next runs Python code."""
+    assert thread.ident is not None
+    _raise_in_thread(ctypes.c_ulong(thread.ident), ctypes.py_object(releasing_lock(exception_class)))
+    main_thread.wake(thread.ident)
+
+
+def frames_of(thread: threading.Thread) -> list[FrameType]:
+    """Return the current frames of *thread*, innermost first."""
+    top = sys._current_frames().get(thread.ident or 0)
+    return [] if top is None else [frame for frame, _line in traceback.walk_stack(top)]
 
 
 def _unlock(wrapper: BaseDatabaseWrapper) -> bool:
@@ -300,27 +368,22 @@ def _unlock(wrapper: BaseDatabaseWrapper) -> bool:
     This happens on the main thread, which `with_locks` doesn't cover.
     """
     raw = wrapper.connection
-    if raw is None or wrapper.vendor != "postgresql" or _is_busy(raw):
+    if raw is None or wrapper.vendor != "postgresql" or is_running_statement(raw):
         return False
     was_left_locked = not raw.lock.acquire(timeout=UNLOCK_SECONDS)
-    if was_left_locked and _is_busy(raw):  # The task has started a statement in the meantime.
+    if was_left_locked and is_running_statement(raw):  # The task has started a statement in the meantime.
         return False
     with suppress(RuntimeError):
         raw.lock.release()
     return was_left_locked
 
 
-def _is_busy(raw: psycopg.Connection) -> bool:
-    return bool(raw.pgconn.transaction_status == TransactionStatus.ACTIVE)
-
-
-def cancel_statements(opened: Iterable[tuple[Any, Any]]) -> bool:
-    """Cancel the statements of these Django wrappers and psycopg connections. Return whether any was running."""
-    was_running = False
-    for wrapper, raw in list(opened):
-        if raw is None or wrapper.vendor != "postgresql":
-            continue
-        # Do this first, or another task could take the session and have its own statement cancelled.
-        session_pool.never_reuse(raw)
-        was_running |= cancel_statement(wrapper, raw)
-    return was_running
+def cancel_statements(wrappers: Iterable[BaseDatabaseWrapper]) -> None:
+    """Cancel the running statements of another thread's *wrappers*."""
+    # Read them all first. Cancelling takes time, in which the thread may connect for another job.
+    opened = [(wrapper, wrapper.connection) for wrapper in list(wrappers)]
+    for wrapper, raw in opened:
+        if raw is not None and wrapper.vendor == "postgresql":
+            # Do this first, or another task could take the session and have its own statement cancelled.
+            session_pool.never_reuse(raw)
+            cancel_statement(wrapper, raw)

@@ -8,13 +8,14 @@ from dataclasses import dataclass
 from django_pgqueue.core.job_result import Progress
 from django_pgqueue.core.outcomes import Claim, ClaimedJob
 from django_pgqueue.db.claim import EarlierAttempt
-from django_pgqueue.exceptions import Interruption, TaskCancelled
+from django_pgqueue.exceptions import Interruption, TaskCancelled, TaskTimeout
 from django_pgqueue.execution.attempt import FinishedAttempt
 from django_pgqueue.worker.ipc.stack_file import format_task_stack
 
 from .interruption import CancellableCall, InterruptibleCall
 from .resources import AttemptResources
 from .stopping.soft_timeout import SoftTimeout
+from .stopping.stop import AttemptStop
 
 logger = logging.getLogger("django_pgqueue")
 
@@ -43,13 +44,26 @@ class InFlightJob:
     deadline: float = float("inf")  # The monotonic time by which the task must finish.
     soft_timeout: SoftTimeout | None = None
     progress: Progress | None = None  # The last value that the task reported.
-    was_interrupted: bool = False  # Its thread was, that is. Cancelling an async task doesn't affect any thread.
+    was_interrupted: bool = False  # An exception was raised in its thread. Never true for an async task.
     is_finalizing: bool = False  # An atomic task has returned, and its transaction is about to commit.
     attempted: FinishedAttempt | None = None  # Set when the slot is done with the job.
 
     @property
     def is_lost(self) -> bool:
         return self.lost_reason is not None
+
+    @property
+    def has_timeout(self) -> bool:
+        return self.deadline < float("inf") or self.soft_timeout is not None
+
+    @property
+    def has_timed_out(self) -> bool:
+        return self.call is not None and self.call.reason is TaskTimeout
+
+    @property
+    def stop(self) -> AttemptStop | None:
+        """What is stopping the attempt, once it has been interrupted."""
+        return None if self.resources is None else self.resources.stop
 
     @property
     def has_leftovers(self) -> bool:

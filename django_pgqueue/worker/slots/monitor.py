@@ -13,13 +13,15 @@ from .slots import Slots
 logger = logging.getLogger("django_pgqueue")
 
 SHRINK_SECONDS = 4.0
+MAX_BLOCKED_SECONDS = 60.0  # A shorter block may be setup, such as loading a model, which a new child would repeat.
 MAX_ABANDONED_CALLS = 100  # In addition to one per slot. Only the end of the process stops a call that hangs.
 
 
 class SlotMonitor:
-    """Call `check` about once a second. It calls *replace_child* when the *slots* should take no more jobs."""
+    """Call `check` about once a second. It calls *replace_child* when only a new process can repair the *slots*."""
 
-    def __init__(self, slots: Slots, replace_child: Callable[[], None]) -> None:
+    def __init__(self, slots: Slots, replace_child: Callable[[], None], *, is_burst: bool = False) -> None:
+        self._is_burst = is_burst
         self._slots = slots
         self._replace_child = replace_child
         self._blocks = BlockDetector(slots.event_loop, slots.running, slots.count)
@@ -27,10 +29,10 @@ class SlotMonitor:
         self._given_up = 0  # Threads and cache clients, since the last collection.
         self._is_replaced = False
 
-    def check(self) -> None:
+    def check(self, *, takes_jobs: bool = True) -> None:
         session_pool.close_unused()
         session_pool.limit().poll()
-        self._check_event_loop()
+        self._check_event_loop(takes_jobs)
         # Cache clients close when they are collected, and an idle process never collects by itself.
         if self._given_up and self._given_up > len(self._slots.running()):
             self._given_up = 0
@@ -41,15 +43,18 @@ class SlotMonitor:
             if (count := self._slots.count_abandoned_calls()) > self._slots.count + MAX_ABANDONED_CALLS:
                 self._replace(f"{count} threads are still running calls that their tasks have abandoned")
 
-    def _check_event_loop(self) -> None:
+    def _check_event_loop(self, takes_jobs: bool) -> None:
         seconds = self._blocks.check()
         self._slots.claim_table.set_vitals(blocked_since=seconds and clock.now() - seconds)
-        if seconds:
+        # A burst starts no replacement before the blocking job has ended, so it would only stop claiming.
+        can_be_replaced = not (self._is_burst and self._blocks.is_caused_by_job)
+        if seconds >= MAX_BLOCKED_SECONDS and can_be_replaced:
             self._replace(f"its event loop has been blocked for {seconds:.0f} s by {self._blocks.cause}")
+        if seconds and not takes_jobs:  # Otherwise this child would claim the same jobs again.
             self._slots.event_loop.withdraw_waiting()
 
     def _replace(self, reason: str) -> None:
         if not self._is_replaced:
             self._is_replaced = True
-            logger.warning("This process claims no more jobs, because %s. Its running jobs may finish.", reason)
+            logger.warning("This process needs to be replaced, because %s. Its running jobs may finish.", reason)
             self._replace_child()

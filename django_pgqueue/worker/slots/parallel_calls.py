@@ -9,6 +9,7 @@ import threading
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future
+from contextvars import Context
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -40,11 +41,12 @@ class ParallelCalls:
         self._lock = threading.Lock()
         self._shares: dict[AttemptResources | None, _Share] = {}
 
-    def submit(self, function: Callable[[], Any]) -> Future[Any]:
-        """Queue a call of the current attempt."""
+    def submit(self, function: Callable[[], Any], context: Context | None) -> Future[Any]:
+        """Queue a call of the current attempt. *context* is the one that *function* will enter, if known."""
         future: Future[Any] = Future()
+        resources = current_resources.get()
+        function = partial(_call_isolated, function, context, resources)
         with self._lock:
-            resources = current_resources.get()
             self._shares.setdefault(resources, _Share()).waiting.append((future, function))
             self._start_next(resources)
         return future
@@ -77,7 +79,7 @@ class ParallelCalls:
             self._start_next(resources)
 
 
-def call_isolated(call: partial[Any], resources: AttemptResources | None) -> Any:
+def _call_isolated(call: Callable[[], Any], own_context: Context | None, resources: AttemptResources | None) -> Any:
     """
     Make *call* for *resources*, and leave nothing in this thread, whose next call may be another job's.
 
@@ -86,10 +88,10 @@ def call_isolated(call: partial[Any], resources: AttemptResources | None) -> Any
     environment = Environment.of_thread()
     context = environment.new_context()  # ``run_in_executor()`` brings none.
     context.run(current_resources.set, resources)
-    if (own := startup.context_of(call)) is not None:
-        environment.adopt(own)
+    if own_context is not None:
+        environment.adopt(own_context)
     try:
-        returned = context.run(call)
+        returned = context.run(startup.call_in_error_tracker_scope, call)
         check_no_open_transactions()
         return returned
     finally:

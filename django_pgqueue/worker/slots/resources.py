@@ -1,99 +1,101 @@
 """
-The owner of an attempt's threads, sessions and subprocesses.
+The owner of an attempt's threads, sessions and programs.
 
-Every attempt has one `AttemptResources`, which its code finds through a context variable in any thread or event loop.
-Calls that asyncio and asgiref move to another thread pass through it. `AttemptResources.interrupt` therefore reaches
-all of the attempt's work, and `AttemptResources.end` is the one place where the attempt gives everything up.
+Every attempt has one `AttemptResources`, which its code finds through `current_resources` in any thread or event loop.
+Calls that asyncio and asgiref move to another thread pass through it. An interruption therefore reaches all of the
+attempt's work (see `stopping`), and `AttemptResources.end` is the one place where the attempt gives everything up.
 
 *Leftovers* are the asyncio tasks and calls that outlive their attempt. They keep running, because a client that jobs
-share may have started them. They keep their owner too, so their connections count toward the limit and are returned.
+share may have started them. They keep their resources too, so their connections count toward the limit and are
+returned.
 """
 
 import asyncio
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future
-from dataclasses import dataclass
+from contextlib import contextmanager
+from contextvars import Context
 from functools import partial
 from math import inf
-from typing import Any
+from typing import Any, Protocol
 from weakref import WeakSet
-
-from django.db.backends.base.base import BaseDatabaseWrapper
 
 from django_pgqueue.core import clock
 from django_pgqueue.exceptions import Interruption
-from django_pgqueue.execution import session_pool, startup
+from django_pgqueue.execution import session_pool, startup, thread_holds
 from django_pgqueue.execution.connection_limit import Permit
 from django_pgqueue.execution.connections import check_no_open_transactions, reset_connections
-from django_pgqueue.execution.query_cancel import delaying_cancellation_error
+from django_pgqueue.execution.current import is_recording_effect
 
-from .interruption import REPEAT_SECONDS, CancellableCall, InterruptibleCall, cancel_statements
-from .stopping.foreign_calls import ForeignCall, find_calls
+from .interruption import CancellableCall, InterruptibleCall
+from .stopping.calls import WorkerCall
 from .stopping.programs import Programs
+from .stopping.stop import AttemptStop
 from .sync_calls import LeftoverCalls, SyncCalls, Threads
 from .threads import PoolThread
 
-POLL_SECONDS = 0.2  # While an interrupted attempt is stopping.
 
+class _Job(Protocol):
+    """The part of `job.InFlightJob` that is needed here."""
 
-@dataclass(slots=True, eq=False)
-class _Call:
-    """A function that a task has passed to another *thread*. Its query or program is stopped at *stop_at*."""
+    lost_reason: type[Interruption] | None
 
-    thread: threading.Thread | None = None
-    stop_at: float = inf
-
-    def run(self, function: Callable[[], Any]) -> Any:
-        self.thread = threading.current_thread()
-        try:
-            return function()
-        finally:
-            self.thread = None
+    @property
+    def has_timeout(self) -> bool: ...
 
 
 class AttemptResources:
-    """What one attempt is using. Set *code* when its task is called."""
+    """
+    What one attempt of *job* is using. Set *call* when its task is called.
+
+    *postpone* moves a job's timeouts by a number of seconds. *on_suspect* is called before a program is ended.
+    """
 
     # These defaults keep a job that uses none of this cheap.
     call: InterruptibleCall | CancellableCall | None = None
     sync_calls: SyncCalls | None = None  # Where ``sync_to_async()`` runs.
+    stop: AttemptStop | None = None  # From the first interruption until the attempt ends.
     has_leftovers = False
     stop_by = inf  # The monotonic end of the grace period, once the child is stopping.
-    _is_over = False
-    _is_interrupting = False  # A sync task can end before the programs of its other threads have been found.
-    _interruption: tuple[InterruptibleCall | CancellableCall, type[Interruption], float] | None = (
-        None  # The last, with its time.
-    )
-    _programs: Programs | None = None
     _leftover_calls: LeftoverCalls | None = None
-    _foreign_calls: Sequence[ForeignCall] = ()  # Known only after an interruption.
     _tasks: WeakSet[asyncio.Task[Any]] | None = None
+    _waits = 0  # The threads and coroutines of an async task may be `waiting` at the same time.
+    _suspended_until = 0.0
 
-    def __init__(self, threads: Threads) -> None:
+    def __init__(
+        self, job: _Job, threads: Threads, postpone: Callable[[Any, float], None], on_suspect: Callable[[], None]
+    ) -> None:
         self.permits: list[Permit] = []
+        self._job: _Job | None = job  # Cleared at the end, because a context in the event loop may keep this object.
         self._threads = threads
+        self._postpone = postpone
+        self._on_suspect = on_suspect
         self._started_at = time.monotonic()
         self._lock = threading.RLock()  # No call may be queued behind the last step of `sync_calls`.
-        self._calls: dict[Future[Any], _Call] = {}  # Those of the task. Middleware is never interrupted.
-        self._connections: dict[BaseDatabaseWrapper, tuple[Any, threading.Thread]] = {}
+        self._calls: dict[Future[Any], WorkerCall] = {}  # Those of the task. Middleware is never interrupted.
 
-    # ---- acquiring
+    # ---- threads and asyncio tasks
 
     def use_sync_calls(self, calls: SyncCalls | None) -> None:
         """Make *calls* serve an async task from now on, or stop using them because the task has returned."""
         with self._lock:
             self.sync_calls = calls
 
+    @property
+    def has_thread(self) -> bool:
+        calls = self.sync_calls
+        return calls is not None and calls.has_thread
+
     def submit_sync_call(self, function: Callable[[], Any]) -> Future[Any]:
         """Run *function* for ``sync_to_async()``."""
-        if (code := self.call) is None or not code.is_in_user_code:
+        task = self.call
+        if task is None or not task.is_in_user_code:
             return self._queue_sync_call(function)
-        submit = partial(self._track, self._queue_sync_call, function)
-        if isinstance(code, InterruptibleCall):  # An interruption must not leave the locks of the thread pool held.
-            return code.call_and_finalize(bool, lambda _, error: _unless(error, submit))
-        return submit()
+        if isinstance(task, InterruptibleCall):  # An interruption must not leave the locks of the thread pool held.
+            return task.call_uninterrupted(partial(self._track, self._queue_sync_call, function))
+        return self._track(self._queue_sync_call, function)
 
     def _queue_sync_call(self, function: Callable[[], Any]) -> Future[Any]:
         with self._lock:
@@ -104,14 +106,16 @@ class AttemptResources:
             self._leftover_calls = self._leftover_calls or LeftoverCalls(self._threads, releases=True)
             return self._leftover_calls.submit(function)
 
-    def submit_parallel_call(self, function: Callable[[], Any]) -> Future[Any]:
-        """Run *function* for ``asyncio.to_thread()``."""
-        code, submit = self.call, self._threads.parallel_calls.submit
-        return self._track(submit, function) if code is not None and code.is_in_user_code else submit(function)
+    def submit_parallel_call(self, function: Callable[[], Any], context: Context | None) -> Future[Any]:
+        """Run *function* for ``asyncio.to_thread()``; see `ParallelCalls.submit`."""
+        task = self.call
+        submit = partial(self._threads.parallel_calls.submit, context=context)
+        return self._track(submit, function) if task is not None and task.is_in_user_code else submit(function)
 
     def _track(self, submit: Callable[[Callable[[], Any]], Future[Any]], function: Callable[[], Any]) -> Future[Any]:
-        call = _Call()
-        self._calls[future := submit(partial(call.run, function))] = call
+        call = WorkerCall(is_cleanup=self.is_interrupted, is_record=is_recording_effect.get())
+        future = submit(partial(call.run, function))
+        self._calls[future] = call
         future.add_done_callback(self._calls.pop)
         return future
 
@@ -121,98 +125,78 @@ class AttemptResources:
             self._tasks.add(task)
 
     def owns(self, task: asyncio.Task[Any]) -> bool:
-        return (isinstance(code := self.call, CancellableCall) and code.task is task) or task in (self._tasks or ())
+        call = self.call
+        return (isinstance(call, CancellableCall) and call.task is task) or task in (self._tasks or ())
 
-    def add_connection(self, wrapper: BaseDatabaseWrapper) -> None:
-        """Record that *wrapper* has connected in the calling thread. Later, it may hold another job's connection."""
-        thread = threading.current_thread()
-        if not self._is_over and not (isinstance(code := self.call, InterruptibleCall) and code.thread is thread):
+    def cancelled_tasks(self) -> list[asyncio.Task[Any]]:
+        """Return the attempt's asyncio tasks that have been cancelled and are still cleaning up."""
+        return [each for each in self._tasks or () if each.cancelling() and not each.done()]
+
+    # ---- the timeout
+
+    @contextmanager
+    def waiting(self, seconds: float) -> Iterator[None]:
+        job = self._job
+        if job is None or not job.has_timeout or self.is_interrupted:
+            yield
+            return
+        with self._lock:
+            now = clock.now()
+            before = self._suspended_until if self._waits else now
+            self._suspended_until = max(before, now + seconds)
+            self._waits += 1
+            self._move_deadline(self._suspended_until - before)
+        try:
+            yield
+        finally:
             with self._lock:
-                still_open = {each: pair for each, pair in self._connections.items() if not pair[0].closed}
-                self._connections = still_open | {wrapper: (wrapper.connection, thread)}
+                self._waits -= 1
+                if not self._waits:
+                    self._move_deadline(clock.now() - self._suspended_until)
 
-    @property
-    def has_thread(self) -> bool:
-        calls = self.sync_calls
-        return calls is not None and calls.has_thread
+    def _move_deadline(self, seconds: float) -> None:
+        job = self._job
+        if job is not None and job.lost_reason is None:
+            self._postpone(job, seconds)
 
-    @property
-    def has_ended(self) -> bool:
-        """Whether the calling thread is outside the connection limit. Only the worker's threads return permits."""
-        return self._is_over and not isinstance(threading.current_thread(), PoolThread)
-
-    # ---- interrupting
+    # ---- interruptions
 
     def interrupt(self, reason: type[Interruption]) -> None:
-        """Interrupt the task, and stop what it is waiting for. Then call `keep_stopping` until the attempt ends."""
-        if (code := self.call) is None:
+        """Interrupt the task, and stop what it is waiting for. Then poll `stop` until the attempt ends."""
+        task, stop = self.call, self.stop
+        if task is None:
             return
-        self._programs = programs = self._programs or Programs(self._started_at)
-        self._interruption = code, reason, clock.now()
-        # Look first. The task's cleanup may kill the parent of other processes, and make calls that must succeed.
-        calls, was_in_user_code = self._calls.copy(), code.is_in_user_code
-        if isinstance(code, InterruptibleCall) and was_in_user_code:
-            programs.note_started_by(code.thread)
-            programs.add_awaited_by(code.thread)
-        if was_in_user_code:
-            self._foreign_calls = [*self._foreign_calls, *find_calls(self, code)]
-        self._is_interrupting = isinstance(code, InterruptibleCall)
-        try:
-            code.interrupt(reason)
-            self._mark(calls)
-            if was_in_user_code:
-                self._cancel_statements(_is_foreign)
-            self._stop_calls(programs, POLL_SECONDS)
-        finally:
-            self._is_interrupting = False
+        if stop is None:
+            programs = Programs(self._started_at, self._on_suspect)
+            stop = self.stop = AttemptStop(self, task, reason, self._calls, programs)
+        stop.task = task  # A middleware may have called it again.
+        stop.interrupt()
 
-    def keep_stopping(self) -> None:
-        """Stop the queries and programs that the interrupted attempt has begun to wait for since."""
-        if self._interruption is None or self._programs is None:
+    @property
+    def is_interrupted(self) -> bool:
+        job, task = self._job, self.call
+        if job is None:
+            return True
+        return (job.lost_reason if task is None else task.reason) is not None
+
+    @property
+    def _interruption(self) -> type[Interruption] | None:
+        """The reason for which the task has been interrupted, or is about to be."""
+        job, task = self._job, self.call
+        if job is None:
+            return None
+        return job.lost_reason or (task.reason if task else None)
+
+    def raise_interruption(self) -> None:
+        if thread_holds.is_protected(threading.current_thread()):
             return
-        code, reason, at = self._interruption
-        if not code.is_in_user_code:
-            self._mark(self._calls.copy())
-        elif isinstance(code, InterruptibleCall) and code.reason is None:  # It could not be interrupted at that moment.
-            self.interrupt(reason)
-        elif isinstance(code, InterruptibleCall):
-            self._programs.add_awaited_by(code.thread, only_noted=True)
-        self._stop_calls(self._programs, (clock.now() - at) / 4)
-
-    def _mark(self, calls: dict[Future[Any], _Call]) -> None:
-        for future, call in calls.items():
-            if not future.cancel() and call.stop_at == inf:
-                call.stop_at = 0.0
-
-    def _stop_calls(self, programs: Programs, retry_seconds: float) -> None:
-        """A call that has been stopped gets as much time for its cleanup as a task does."""
-        for call in self._all_calls():
-            if call.stop_at <= clock.now() and (thread := call.thread) is not None:
-                is_stopped = self._cancel_statements({thread}.__contains__) or programs.add_awaited_by(thread)
-                call.stop_at = clock.now() + (REPEAT_SECONDS if is_stopped else retry_seconds)
-        programs.end()
-
-    def _all_calls(self) -> list[_Call | ForeignCall]:
-        return [*self._calls.copy().values(), *self._foreign_calls]
-
-    def _cancel_statements(self, is_in: Callable[[threading.Thread], bool]) -> bool:
-        opened = [(each, raw, thread) for each, (raw, thread) in self._connections.items() if is_in(thread)]
-        with delaying_cancellation_error(*{thread.ident or 0 for _each, _raw, thread in opened}):
-            return cancel_statements((each, raw) for each, raw, _thread in opened)
-
-    def kill_programs(self) -> None:
-        """Kill the programs of an interrupted attempt that has not stopped, because the child is exiting."""
-        if self._programs is None:
+        thread_holds.wait_while_held()  # If the interrupter is about to send it, raising another would hit the cleanup.
+        stop, reason = self.stop, self._interruption
+        if reason is None:
             return
-        calls = self._all_calls()
-        if (code := self.call) is not None and code.is_in_user_code:
-            calls += [_Call(code.thread), *find_calls(self, code)]
-        for thread in {each.thread for each in calls}:
-            if thread is not None:
-                self._programs.note_started_by(thread)  # It may wait for them in ``select()`` or in an event loop.
-                self._programs.add_awaited_by(thread)
-        self._programs.add_noted()
-        self._programs.end(at_once=True)
+        if stop is not None:
+            stop.raise_here()
+        raise reason
 
     # ---- giving up
 
@@ -222,25 +206,20 @@ class AttemptResources:
             self.sync_calls.submit(check_no_open_transactions).result()
 
     @property
-    def must_wait(self) -> bool:
-        """Whether the task was interrupted, and its calls or programs are still running."""
-        if self._interruption is None or self._programs is None or self._interruption[0].reason is None:
-            return False
-        is_pending = self._is_interrupting or self._programs or self._calls
-        return bool(is_pending) or any(each.is_running_in_pool for each in self._foreign_calls)
+    def has_ended(self) -> bool:
+        """Whether the calling thread is outside the connection limit. Only the worker's threads return permits."""
+        return self._job is None and not isinstance(threading.current_thread(), PoolThread)
 
     def end(self, *, has_thread: bool, is_thread_clean: bool) -> None:
-        """Give up everything. This needs the attempt's thread if it has one, and any thread if it `must_wait`."""
+        """Give up everything. This needs the attempt's thread if it has one, and any thread if `stop` must wait."""
         if has_thread:  # First, because a call may be waiting for a lock that one of these sessions holds.
             reset_connections(reuse=is_thread_clean)
-        if self._programs is not None:
-            self._programs.add_abandoned()
-            while self.must_wait:  # If this outlasts the grace period, the supervisor replaces the child.
-                self._programs.end()
-                time.sleep(POLL_SECONDS / 4)
+        if self.stop is not None:
+            self.stop.wait()
+            self.stop = None
         with self._lock:
-            calls, self.sync_calls, self.call = self.sync_calls, None, None
-            self._is_over, self._connections, self._foreign_calls = True, {}, ()
+            calls = self.sync_calls
+            self._job = self.sync_calls = self.call = None
             self.has_leftovers = bool(self._calls or (self._tasks and not all(each.done() for each in self._tasks)))
         if calls is not None:
             calls.close(wait=not self._calls)
@@ -251,13 +230,3 @@ class AttemptResources:
             startup.close_caches()
         elif has_thread:  # The leftovers keep the attempt's cache clients.
             startup.Environment.renew_in_thread()
-
-
-def _is_foreign(thread: threading.Thread) -> bool:
-    return not (isinstance(thread, PoolThread) or thread is threading.main_thread())
-
-
-def _unless(error: BaseException | None, function: Callable[[], Any]) -> Any:
-    if error is not None:
-        raise error
-    return function()

@@ -1,36 +1,25 @@
-"""
-Pass the calls, asyncio tasks and connections that a task creates to the `AttemptResources` of its attempt.
-
-The worker can't reset a thread that isn't its own, such as one of anyio or of a task's ``ThreadPoolExecutor``. It
-closes that thread's connections at the two moments when this is safe: when the thread starts working for another
-attempt, and when it exits.
-"""
+"""Pass the calls and asyncio tasks that a task creates to the `AttemptResources` of its attempt."""
 
 import asyncio
 import os
 import socket
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from functools import partial
 from typing import Any
-from weakref import WeakSet, WeakValueDictionary
 
 from asgiref.sync import SyncToAsync, ThreadSensitiveContext
-from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.signals import connection_created
 
-from django_pgqueue.exceptions import TransactionLeftOpen
+from django_pgqueue.execution import startup
 from django_pgqueue.execution.current import current_resources
 
-from .interruption import cancel_statements
-from .parallel_calls import call_isolated
+from . import thread_connections
 from .resources import AttemptResources
 from .sync_calls import LeftoverCalls, Threads
-from .threads import PoolThread
-
-_thread = threading.local()
 
 
 def _current_resources() -> AttemptResources | None:
@@ -45,18 +34,17 @@ class Router:
         self.context = ThreadSensitiveContext()
         self._threads = threads
         self._ownerless = threading.local()
-        self._wrappers: WeakValueDictionary[int, BaseDatabaseWrapper] = WeakValueDictionary()
 
     @contextmanager
     def installed(self) -> Iterator[None]:
         executor: Any = self
         SyncToAsync.context_to_thread_executor[self.context] = executor
         before, SyncToAsync.single_thread_executor = SyncToAsync.single_thread_executor, executor
-        connection_created.connect(self._add_connection)
+        connection_created.connect(thread_connections.add)
         try:
             yield
         finally:
-            connection_created.disconnect(self._add_connection)
+            connection_created.disconnect(thread_connections.add)
             SyncToAsync.single_thread_executor = ThreadPoolExecutor(1) if isinstance(before, Router) else before
             del SyncToAsync.context_to_thread_executor[self.context]
 
@@ -71,23 +59,6 @@ class Router:
             self._ownerless.calls = LeftoverCalls(self._threads, releases=False)
         return self._ownerless.calls.submit(partial(function, *args))
 
-    def cancel_statements(self) -> None:
-        """Cancel the running statements of all threads, whoever owns them."""
-        wrappers = [each() for each in self._wrappers.valuerefs()]
-        cancel_statements((each, each.connection) for each in wrappers if each is not None)
-
-    def _add_connection(self, connection: BaseDatabaseWrapper, **kwargs: Any) -> None:
-        if connection.vendor != "postgresql":
-            return
-        self._wrappers[id(connection)] = connection
-        if (resources := _current_resources()) is not None:
-            resources.add_connection(connection)
-        thread = threading.current_thread()
-        if not (isinstance(thread, PoolThread) or thread is threading.main_thread()):
-            if not hasattr(_thread, "connections"):
-                _thread.connections = _ForeignConnections()
-            _thread.connections.add(connection, resources)
-
 
 class _DefaultExecutor(ThreadPoolExecutor):
     """The executor of ``asyncio.to_thread()``. The loop also looks up host names here, for every request of a task."""
@@ -100,12 +71,27 @@ class _DefaultExecutor(ThreadPoolExecutor):
         call = partial(function, *args, **kwargs)
         if function is socket.getaddrinfo:
             return self._slot_threads.lookups.submit(call)
-        resources, call = _current_resources(), partial(call_isolated, call, current_resources.get())
-        return (
-            self._slot_threads.parallel_calls.submit(call)
-            if resources is None
-            else resources.submit_parallel_call(call)
-        )
+        context = startup.context_of(call)
+        instrumented = self._instrument(call) if context is None else call
+        resources = _current_resources()
+        if resources is None:
+            return self._slot_threads.parallel_calls.submit(instrumented, context)
+        return resources.submit_parallel_call(instrumented, context)
+
+    def _instrument(self, call: Callable[[], Any]) -> Callable[[], Any]:
+        """
+        Return *call* as the base class would run it.
+
+        ``run_in_executor()`` passes on no context. Sentry and OpenTelemetry therefore wrap the base class's
+        ``submit()``, and bind their current scope to the function there.
+        """
+        super().submit(call)
+        item: Any = self._work_queue.get_nowait()
+        function, args, kwargs = item.task if sys.version_info >= (3, 14) else (item.fn, item.args, item.kwargs)
+        return partial(function, *args, **kwargs)
+
+    def _adjust_thread_count(self) -> None:
+        """Keep the base class from starting threads."""
 
 
 def _create_task(loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> asyncio.Task[Any]:
@@ -113,44 +99,6 @@ def _create_task(loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any
     if (resources := _current_resources()) is not None:
         resources.add_task(task)
     return task
-
-
-class _ForeignConnections:
-    """The connections of a thread that isn't the worker's. Python deletes this object when that thread exits."""
-
-    def __init__(self) -> None:
-        self._wrappers: WeakSet[BaseDatabaseWrapper] = WeakSet()
-        self._pid = os.getpid()
-
-    def add(self, wrapper: BaseDatabaseWrapper, resources: AttemptResources | None) -> None:
-        def ensure_connection() -> None:
-            if (
-                resources is not None
-                and _current_resources() not in (resources, None)
-                and not wrapper.allow_thread_sharing
-            ):
-                _close_for_next_attempt(wrapper, resources)
-            type(wrapper).ensure_connection(wrapper)
-
-        self._wrappers.add(wrapper)
-        if resources is not None:  # Otherwise the pool doesn't pass on the context, and attempts can't be told apart.
-            wrapper.ensure_connection = ensure_connection  # type: ignore[method-assign]
-
-    def __del__(self) -> None:
-        for wrapper in self._wrappers if os.getpid() == self._pid else ():  # A fork deletes it too.
-            if not wrapper.allow_thread_sharing:
-                with suppress(Exception):
-                    wrapper.close()
-
-
-def _close_for_next_attempt(wrapper: BaseDatabaseWrapper, resources: AttemptResources) -> None:
-    if not (wrapper.autocommit or resources.has_ended):  # That attempt may yet commit.
-        return
-    del wrapper.ensure_connection
-    wrapper.close()
-    if wrapper.in_atomic_block:
-        wrapper.connect()  # This discards the block, but the caller may have been about to nest its own in it.
-        raise TransactionLeftOpen("An earlier job has left a block of transaction.atomic() open in this thread.")
 
 
 def _reset_after_fork() -> None:

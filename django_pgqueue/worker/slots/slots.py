@@ -25,6 +25,7 @@ jobs.
 
 import logging
 import threading
+import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import AbstractContextManager, ExitStack, suppress
@@ -58,14 +59,16 @@ from django_pgqueue.execution.progress import store_last
 from django_pgqueue.execution.startup import Environment
 from django_pgqueue.worker.ipc.claim_table import ClaimTable
 
-from .database_faults import JobBorrower, refund_if_database_fault
+from .database_faults import refund_if_database_fault
 from .driver import Driver, wait_for
 from .event_loop import EventLoop
 from .interruption import CancellableCall, InterruptibleCall
 from .job import InFlightJob
+from .resources import AttemptResources
 from .routing import Router
 from .stopping.main_thread import SignalState
 from .stopping.soft_timeout import SoftTimeout
+from .stopping.stop import awaited_in_foreign_threads
 from .sync_calls import MIN_SHARED_THREADS, SyncCalls, Threads
 from .threads import FollowUp, Idle, ThreadPool
 
@@ -101,7 +104,8 @@ class Slots:
     signal_state: SignalState | None = None
     has_progress: bool = False  # A task has reported progress since the control loop last cleared this.
     finished: deque[InFlightJob] = field(default_factory=deque)
-    is_suspect: bool = False  # A task was interrupted and may have left a lock held, or a slot has failed.
+    is_suspect: bool = False  # An interruption may have broken a shared lock or program, or a slot has failed.
+    has_interrupted: bool = False  # An interrupted attempt has ended, and may have left work in the project's threads.
     event_loop: EventLoop = field(init=False)
     _threads: Threads = field(init=False)
     _router: Router = field(init=False)
@@ -112,6 +116,7 @@ class Slots:
     _free: Idle[Environment] = field(default_factory=Idle)  # A slot is the environment of its async tasks.
     _lock: threading.Lock = field(default_factory=threading.Lock)  # No slot is free while a job is waiting.
     _stop_by: float = inf
+    _created_at: float = field(default_factory=time.monotonic)
     _main_slot_stopped: threading.Event = field(default_factory=threading.Event)
 
     def __post_init__(self) -> None:
@@ -187,12 +192,13 @@ class Slots:
             if job.resources is not None:
                 job.resources.stop_by = at
 
-    def abandon(self) -> None:
-        """End the programs and statements of interrupted tasks. They would outlive the process, which is exiting."""
+    def remaining_programs(self) -> set[int]:
+        """Return the process ids of the programs that interrupted attempts may have left, when the child exits."""
+        processes = awaited_in_foreign_threads(self._created_at)
         for job in self.running():
-            if job.resources is not None:
-                job.resources.kill_programs()
-        self._router.cancel_statements()
+            if stop := job.stop:
+                processes |= stop.remaining_programs()
+        return {each.pid for each in processes}
 
     def stop(self) -> None:
         """Stop the threads. All jobs must have finished."""
@@ -280,13 +286,20 @@ class Slots:
 
     def _finish(self, job: InFlightJob, attempted: FinishedAttempt) -> None:
         del self._running[job.table_index]
-        job.deadline = inf  # The timeout doesn't apply while the outcome waits to be written.
+        if job.deadline < inf:
+            job.deadline = inf  # The timeout doesn't apply while the outcome waits to be written.
+            if not job.has_timed_out:  # A timeout counts even if the child exits before it has written the outcome.
+                self.claim_table.set_deadline(job.table_index, 0.0)
         self.claim_table.finish(job.table_index)
         if job.was_interrupted:
             self.is_suspect = True
         job.attempted = attempted  # Set last: if the slot fails earlier, the job must count as unfinished.
         self.finished.append(job)
         self.on_finish()
+
+    def _become_suspect(self) -> None:
+        self.is_suspect = True
+        self.on_finish()  # This wakes the control loop.
 
     def _report_failure(self) -> None:
         # The slot's job has no outcome. It is released when this child is replaced.
@@ -305,7 +318,7 @@ class Slots:
         self.claim_table.start(job.table_index)
         if job.lost_reason is not None or job.is_withdrawn:
             return FinishedAttempt(job.row, Released(job.claim), None, None, 0.0)
-        job.resources = resources = JobBorrower(job, self._postpone, self._threads)
+        job.resources = resources = AttemptResources(job, self._threads, self._postpone, self._become_suspect)
         resources.stop_by = self._stop_by
         current_resources.set(resources)
         SyncToAsync.thread_sensitive_context.set(self._router.context)
@@ -319,7 +332,7 @@ class Slots:
             attempted = yield from steps
             if job.is_withdrawn and job.call is None:
                 attempted = FinishedAttempt(job.row, Released(job.claim), None, None, 0.0)
-            elif attempted.error is not None and not job.was_interrupted:
+            elif attempted.error is not None and not (job.was_interrupted or job.has_timed_out):
                 attempted = refund_if_database_fault(job, attempted, self.database, self.backoff)
         except GeneratorExit:  # The slot has failed, and the garbage collector may be in any thread.
             raise
@@ -327,10 +340,11 @@ class Slots:
             attempted = _fail_after_slot_error(job, error)
         if self.signal_state is not None:
             self.signal_state.restore()
-        if calls is not None and resources.must_wait:
-            yield Needs.TASK_THREAD
+        if stop := resources.stop:
+            self.has_interrupted = True
+            if calls is not None and stop.must_wait:
+                yield Needs.TASK_THREAD
         resources.end(has_thread=calls is None or calls.has_thread, is_thread_clean=not job.was_interrupted)
-        resources.forget_job()
         return attempted
 
     # ---- timeouts
@@ -386,27 +400,27 @@ class _SlotExecutor(attempt.Executor):
     def call(self, task: Task, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
         if attempt.is_async(task.func):
             return self.wait_for(partial(self.acall, task, args, kwargs))
-        code = InterruptibleCall()
-        current.get().call_and_finalize = code.call_and_finalize
-        self._make_interruptible(code, task)
+        call = InterruptibleCall()
+        current.get().call_and_finalize = call.call_and_finalize
+        self._make_interruptible(call, task)
         _thread.job = self._job
         try:
             # Not task.call(), because an interruption could arrive there after the function has returned.
-            return code.run(partial(task.func, **kwargs) if kwargs else task.func, args)
+            return call.run(partial(task.func, **kwargs) if kwargs else task.func, args)
         finally:
             _thread.job = None
-            if code.was_interrupted:
+            if call.was_interrupted:
                 self._job.was_interrupted = True
                 session_pool.limit().unlock()
 
     async def acall(self, task: Task, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
         calls, options = self._calls, options_of(task)
-        assert calls is not None
-        code = CancellableCall(self._slots.event_loop.call_soon)
-        self._make_interruptible(code, task)
+        assert calls is not None and self._job.resources is not None
+        call = CancellableCall(self._slots.event_loop.call_soon, self._job.resources.cancelled_tasks)
+        self._make_interruptible(call, task)
         calls.releases_connections = options.release_connections or options.share_threads
         try:
-            return await code.run(task.func(*args, **kwargs))
+            return await call.run(task.func(*args, **kwargs))
         finally:
             calls.releases_connections = False
 
@@ -456,12 +470,12 @@ class _SlotExecutor(attempt.Executor):
             return Interrupted
         return None if self._job.call is None else self._job.call.reason
 
-    def _make_interruptible(self, code: InterruptibleCall | CancellableCall, task: Task) -> None:
-        """Expose *code* to the interrupter and start the timeout, just before *task* is called."""
+    def _make_interruptible(self, call: InterruptibleCall | CancellableCall, task: Task) -> None:
+        """Expose *call* to the interrupter and start the timeout, just before *task* is called."""
         job, options = self._job, options_of(task)
         job.polls_cancelled = task.takes_context and options.polls_cancelled
         assert job.resources is not None
-        job.resources.call = job.call = code
+        job.resources.call = job.call = call
         if options.timeout is not None:
             self._slots.set_deadline(job, clock.now() + options.timeout)
 

@@ -75,6 +75,11 @@ class PoolThread(threading.Thread):
     """A thread that works for one attempt at a time, and is reset in between."""
 
 
+def is_foreign(thread: threading.Thread) -> bool:
+    """Return whether *thread* is one that the worker doesn't reset between attempts."""
+    return not (isinstance(thread, PoolThread) or thread is threading.main_thread())
+
+
 class ThreadPool:
     """Runs work in idle or new threads. Each calls *prepare* when it starts, and *on_error* if its work raises."""
 

@@ -31,6 +31,11 @@ UNRESPONSIVE_SECONDS = 600.0
 CHECK_INTERVAL_SECONDS = 0.5  # reading thousands of claims takes milliseconds, and the supervisor wakes often
 KILL_AFTER_SECONDS = 5.0  # after the grace period
 
+ISOLATION_ADVICE = (
+    " Jobs that are cut short start again. To keep a task that hangs from restarting others, run it in a worker with"
+    " --concurrency 1 --processes N."
+)
+
 
 class Hang(NamedTuple):
     """
@@ -114,15 +119,18 @@ class ChildMonitor:
 
     def _terminate(self, hang: Hang) -> None:
         child = self._child
+        has_other_jobs = sum(each.started for each in child.held()) > 1
+        advice = ISOLATION_ADVICE if has_other_jobs else ""
         if hang.is_responsive:
             logger.error(
-                "Replacing child %s: %s. It stops claiming, and its other jobs have %g s to finish.",
+                "Replacing child %s: %s. It stops claiming, and its other jobs have %g s to finish.%s",
                 child.pid,
                 hang.reason,
                 self._grace,
+                advice,
             )
             child.stop(self._grace)
             self._kill_at = clock.now() + self._grace + KILL_AFTER_SECONDS
         else:
-            logger.error("Killing child %s: %s.", child.pid, hang.reason)
+            logger.error("Killing child %s: %s.%s", child.pid, hang.reason, advice)
             child.kill()

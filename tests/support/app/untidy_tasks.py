@@ -6,6 +6,7 @@ file lock or runs a labelled query, so the job's next attempt can tell whether i
 """
 
 import asyncio
+import atexit
 import fcntl
 import gc
 import os
@@ -13,9 +14,9 @@ import select
 import subprocess
 import threading
 import time
-from concurrent.futures import ThreadPoolExecutor, as_completed
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor, as_completed
 from contextlib import contextmanager, suppress
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 
 import anyio
@@ -398,3 +399,32 @@ def query_beside_a_cursor(path):
 @task(max_attempts=1)
 def collect_garbage():
     gc.collect()
+
+
+def react_to(wait, path):
+    """Leave a file if the wait ends in any way that ordinary code would notice."""
+    atexit.register(time.sleep, 0.1)  # Like a slow flush, this leaves time to react.
+    with suppress(Exception):
+        WAITS[wait](path)
+    Path(f"{path}.reacted").touch()
+
+
+@task
+async def wait_in_an_unknown_pool(wait, path):
+    await asyncio.get_running_loop().run_in_executor(shared_pool, react_to, wait, path)
+
+
+@task
+async def wait_in_the_event_loop(wait, path):
+    react_to(wait, path)
+
+
+process_pool = cache(partial(ProcessPoolExecutor, 1))
+
+
+@task
+def use_a_process_pool(seconds):
+    pid = process_pool().submit(os.getpid).result()
+    process_pool().submit(time.sleep, seconds)
+    atexit.register(in_a_pool, partial(print, "Exit functions can use threads."))
+    return pid

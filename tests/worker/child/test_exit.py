@@ -93,6 +93,14 @@ def test_only_a_suspect_child_is_watched_for_a_deadlock_and_waits_for_a_replacem
     driver.run_until(lambda: driver.ids_in_flight == {job_id})
 
 
+def test_a_child_that_asks_for_a_replacement_keeps_claiming_until_there_is_room_for_one(make_driver):
+    driver, job_id = make_driver(), enqueue()
+
+    driver.child._ask_for_replacement()
+
+    driver.run_until(lambda: driver.ids_in_flight == {job_id})
+
+
 # ---- shutdown
 
 

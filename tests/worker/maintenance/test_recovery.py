@@ -210,7 +210,7 @@ def test_a_locked_row_postpones_only_its_own_recovery_and_its_owner_gets_time_to
         ({"started": True}, True, RecoveryAction.CRASHED),
         ({"started": True}, False, RecoveryAction.INTERRUPTED),
         ({"started": True, "deadline": 1.0}, False, RecoveryAction.TIMED_OUT),
-        ({"started": False, "finished": True, "deadline": 1.0}, True, RecoveryAction.INTERRUPTED),
+        ({"started": False, "finished": True}, True, RecoveryAction.INTERRUPTED),
     ],
     ids=["buffered", "running", "running when the supervisor ended it", "past its deadline", "finished, not finalized"],
 )

@@ -23,9 +23,9 @@ from django_pgqueue.exceptions import TaskCancelled
 from django_pgqueue.models import Job
 from django_pgqueue.worker.child.advice import log_advice
 from django_pgqueue.worker.slots import sync_calls, threads
-from django_pgqueue.worker.slots.database_faults import JobBorrower
 from django_pgqueue.worker.slots.event_loop import STARTS_PER_ITERATION
 from django_pgqueue.worker.slots.job import InFlightJob
+from django_pgqueue.worker.slots.resources import AttemptResources
 from django_pgqueue.worker.slots.stopping import deadlock
 from django_pgqueue.worker.slots.stopping.deadlock import DeadlockDetector
 from django_pgqueue.worker.slots.sync_calls import MIN_SHARED_THREADS
@@ -259,7 +259,7 @@ def test_wait_that_began_before_the_timeout_does_not_shorten_it():
     job = InFlightJob(None, None, (), 0, float("inf"))
     moves = []
 
-    with JobBorrower(job, lambda job, seconds: moves.append(seconds), None).waiting(60):
+    with AttemptResources(job, None, lambda job, seconds: moves.append(seconds), None).waiting(60):
         job.deadline = 30.0
 
     assert moves == []

@@ -271,8 +271,8 @@ def test_cancelling_does_not_reach_the_next_jobs_statement(make_slots, monkeypat
         await sync_to_async(lambda: sql(connections["other"], "SELECT pg_advisory_lock(77)"))()
 
     monkeypatch.setattr(query_cancel, "_cancel", cancel_slowly)
-    # A statement that ends on its own is not delayed either.
-    monkeypatch.setattr(resources, "delaying_cancellation_error", lambda *threads: nullcontext())
+    # The thread of a sync task isn't held when its statement ends on its own either.
+    monkeypatch.setattr("django_pgqueue.worker.slots.stopping.stop.holding", lambda thread: nullcontext())
     with second_connection("other") as holder:
         sql(holder, "SELECT pg_advisory_lock(77)")
         jobs = submit(slots, first, following)

@@ -382,7 +382,7 @@ def test_statement_is_abandoned_while_the_network_is_down(libpq):
         proxy.blackhole()
         running.call.interrupt(TaskTimeout)
 
-        assert isinstance(running.result(), TaskTimeout | OperationalError)
+        assert isinstance(running.result(), TaskTimeout)
     here("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE query LIKE 'SELECT pg_sleep%%'")
 
 
@@ -512,7 +512,7 @@ def end_at(code, ends_at, codes):
 
 def test_running_coroutine_is_cancelled_but_a_finished_one_is_not():
     async def scenario():
-        code = CancellableCall(asyncio.get_running_loop().call_soon_threadsafe)
+        code = CancellableCall(asyncio.get_running_loop().call_soon_threadsafe, list)
         is_inside = asyncio.Event()
 
         async def sleep():
@@ -530,7 +530,7 @@ def test_running_coroutine_is_cancelled_but_a_finished_one_is_not():
         await asyncio.to_thread(code.interrupt, TaskTimeout)
         assert await running is asyncio.CancelledError
 
-        over = CancellableCall(asyncio.get_running_loop().call_soon_threadsafe)
+        over = CancellableCall(asyncio.get_running_loop().call_soon_threadsafe, list)
         assert await over.run(asyncio.sleep(0, "value")) == "value"
         await asyncio.to_thread(over.interrupt, TaskTimeout)
         await asyncio.sleep(0)

@@ -2,6 +2,7 @@
 
 import asyncio
 import gc
+import json
 import os
 import signal
 import socket
@@ -11,6 +12,8 @@ import threading
 import time
 import traceback
 import weakref
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import ContextVar
 from functools import partial
 
 import pytest
@@ -23,12 +26,13 @@ from django_pgqueue.core.errors import clear_frames
 from django_pgqueue.core.outcomes import Released, Succeeded
 from django_pgqueue.exceptions import TaskTimeout, TransactionLeftOpen
 from django_pgqueue.execution import leftover_generators, query_cancel
-from django_pgqueue.worker.slots import blocked_loop, monitor, threads
+from django_pgqueue.worker.slots import monitor, threads
 from django_pgqueue.worker.slots.monitor import SlotMonitor
+from django_pgqueue.worker.slots.stopping.stop import AttemptStop
 from tests.support.app import tasks
 from tests.support.app.models import Mark
 from tests.support.helpers import PATIENCE_SECONDS, here, wait_for_sleeper, wait_until
-from tests.support.slots import ended, slot_threads, spin, submit
+from tests.support.slots import ended, slot_threads, spin, stopped, submit
 from tests.support.workers import is_alive
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -123,6 +127,23 @@ def test_to_thread_has_the_language_of_the_job_but_not_its_cache_client(make_slo
     assert ended(submit(make_slots(1), work, tasks.act_async)).outcome.result == "true"
 
 
+def test_run_in_executor_gets_what_instrumentation_passes_on_and_no_other_context(make_slots, monkeypatch):
+    span, original = ContextVar("span", default="none"), ThreadPoolExecutor.submit
+
+    def instrumented(pool, function, *args):  # As in Sentry and OpenTelemetry.
+        return original(pool, lambda parent=span.get(): [parent, function(*args)])  # noqa: B008
+
+    async def work():
+        span.set("job")
+        return await asyncio.get_running_loop().run_in_executor(None, span.get)
+
+    monkeypatch.setattr(ThreadPoolExecutor, "submit", instrumented)
+
+    in_worker = json.loads(ended(submit(make_slots(1), work, tasks.act_async)).outcome.result)
+
+    assert in_worker == asyncio.run(work()) == ["job", "none"]
+
+
 @pytest.mark.parametrize("route", [asyncio.to_thread, lambda *call: sync_to_async(call[0])(*call[1:])])
 def test_the_arguments_of_a_failed_call_are_freed_without_a_collection(make_slots, request, route):
     arguments = weakref.WeakSet()
@@ -208,11 +229,11 @@ def test_a_call_in_the_task_s_own_loop_is_waited_for_after_a_second_interruption
     code = job.resources.call
     wait_until(lambda: is_in("select"))
     job.interrupt(TaskTimeout)
-    wait_until(lambda: is_in("close") and is_in("select"), "asyncio.run() to wait for its pool")
+    wait_until(lambda: job.stop.poll() or (is_in("close") and is_in("select")), "asyncio.run() to wait for its pool")
     job.interrupt(TaskTimeout)
     wait_until(lambda: not code.is_in_user_code)
 
-    assert job.resources.must_wait and job.attempted is None
+    assert job.stop.must_wait and job.attempted is None
     gate.set()
     assert ended(job).outcome.attempt_outcome == "timeout"
 
@@ -224,9 +245,9 @@ def test_an_attempt_does_not_end_before_its_programs_have_been_looked_for(make_s
 
     def stop_calls_slowly(*args):
         wait_until(lambda: not code.is_in_user_code)
-        seen.append(job.resources.must_wait)
+        seen.append(job.stop.must_wait)
 
-    monkeypatch.setattr(job.resources, "_stop_calls", stop_calls_slowly)
+    monkeypatch.setattr(AttemptStop, "_stop_due_calls", stop_calls_slowly)
     job.interrupt(TaskTimeout)
 
     assert (ended(job).outcome.attempt_outcome, seen[0]) == ("timeout", True)
@@ -302,7 +323,7 @@ def test_only_the_programs_of_the_interrupted_attempt_are_ended(make_slots, tmp_
     try:
         assert started.wait(PATIENCE_SECONDS)
         job.interrupt(TaskTimeout)
-        wait_until(lambda: job.resources.keep_stopping() or job.attempted, "the attempt to end")
+        stopped(job)
 
         assert (tmp_path / "terminated").exists()
         assert is_alive(left) and is_alive(shared[0].pid)
@@ -316,30 +337,35 @@ def test_only_the_programs_of_the_interrupted_attempt_are_ended(make_slots, tmp_
 
 
 @pytest.mark.usefixtures("either_driver")
-def test_a_blocked_loop_is_logged_and_its_unstarted_jobs_are_released(make_slots, gate, clock, caplog):
+@pytest.mark.parametrize("is_burst", [False, True])
+def test_a_blocked_loop_keeps_its_jobs_until_the_child_retires(make_slots, gate, clock, caplog, is_burst):
     slots, replaced, started = make_slots(3), [], []
-    slot_monitor = SlotMonitor(slots, lambda: replaced.append(1))
+    slot_monitor = SlotMonitor(slots, lambda: replaced.append(1), is_burst=is_burst)
 
     async def block():
         started.append(1)
         gate.wait(PATIENCE_SECONDS)
 
-    def check():
+    def check(**state):
         clock.now += 1
-        slot_monitor.check()
+        slot_monitor.check(**state)
 
     blocking = submit(slots, block, tasks.act_async)
     wait_until(lambda: started)
     waiting = [submit(slots, block, chosen) for chosen in (tasks.act_async, tasks.act_sharing)]
-    for _ in range(int(blocked_loop.LASTING_SECONDS)):
+    for _ in range(60):
         check()
 
     [warning] = caplog.messages
     assert f"job {blocking.row.id} " in warning and f"{__file__}:{block.__code__.co_firstlineno + 2} " in warning
-    assert not replaced
-    wait_until(lambda: check() or all(job.attempted for job in waiting))
+    assert "worker_process_started" in warning
+    assert slots.claim_table.vital("blocked_since") and not replaced
+    check()
+    assert bool(replaced) != is_burst
+    assert not any(job.is_withdrawn for job in waiting)
+    wait_until(lambda: check(takes_jobs=False) or all(job.attempted for job in waiting))
     assert [job.attempted.outcome for job in waiting] == [Released(job.claim) for job in waiting]
     gate.set()
     assert ended(blocking).outcome == Succeeded(blocking.claim)
     wait_until(lambda: check() or not slots.claim_table.vital("blocked_since"))
-    assert started == replaced == [1]
+    assert started == [1] and len(replaced) <= 1

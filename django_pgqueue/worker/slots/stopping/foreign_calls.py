@@ -5,65 +5,79 @@ Those pools don't tell the worker about their calls, so this reads the threads' 
 calls are no longer found, and only outlive their attempt.
 """
 
-import sys
+import asyncio
 import threading
-import traceback
-from collections.abc import Iterator
-from concurrent.futures import Future
+from collections.abc import Collection, Iterable, Iterator
+from concurrent.futures import Future, InvalidStateError
+from contextlib import suppress
 from contextvars import Context
-from dataclasses import dataclass
-from types import FrameType
 from typing import Any
 
-from django_pgqueue.execution.current import current_resources
-from django_pgqueue.worker.slots.interruption import CancellableCall, InterruptibleCall
-from django_pgqueue.worker.slots.threads import PoolThread
+from django_pgqueue.core import clock
+from django_pgqueue.exceptions import Interruption
+from django_pgqueue.execution.current import AttemptResources, current_resources
+from django_pgqueue.worker.slots.interruption import REPEAT_SECONDS, frames_of
+from django_pgqueue.worker.slots.thread_connections import last_user_of
+from django_pgqueue.worker.slots.threads import is_foreign
+
+from .calls import Call, is_in_query
+
+# What identifies a call in a pool: its future in a ``ThreadPoolExecutor``, or its context in anyio.
+Work = Future[Any] | Context | None
 
 
-@dataclass(slots=True, eq=False)
-class ForeignCall:
-    """A call in *runner*. Without *work*, which identifies it in a pool, everything in that thread counts."""
+class ForeignCall(Call):
+    """The call *work* in *thread*. Without *work*, the thread is not in a pool, and all that it does is one call."""
 
-    runner: threading.Thread
-    work: object = None
-    stop_at: float = 0.0
+    def __init__(self, thread: threading.Thread, work: Work) -> None:
+        self.stop_at = 0.0
+        self._thread = thread
+        self._work = work
+        self._found_at = clock.now()
+        if isinstance(work, Future):  # The pool's thread runs this before it takes another call.
+            work.add_done_callback(lambda future: self._end())
 
     @property
     def thread(self) -> threading.Thread | None:
-        """The thread, until it moves on to another call."""
-        return self.runner if self.work is None or self._current_work() is self.work else None
+        thread = self._thread
+        if thread is None or not thread.is_alive():
+            return None
+        return None if isinstance(self._work, Context) and work_of(thread) is not self._work else thread
 
     @property
-    def is_running_in_pool(self) -> bool:
-        """Only such a call can be waited for, because other threads may never exit."""
-        return self.thread is not None and self._current_work() is not None
+    def must_be_waited_for(self) -> bool:
+        """A thread outside a pool may never exit, so it is waited for only as long as a cleanup may take."""
+        if self.thread is None:
+            return False
+        return self._work is not None or clock.now() < self._found_at + REPEAT_SECONDS
 
-    def _current_work(self) -> object:
-        return _work_of(sys._current_frames().get(self.runner.ident or 0)) if self.runner.is_alive() else None
-
-
-def find_calls(owner: object, code: InterruptibleCall | CancellableCall) -> Iterator[ForeignCall]:
-    """Yield the calls that *owner* has given to anyio, and those for which a sync task's *code* is waiting."""
-    awaited = set(_awaited_by(code)) if isinstance(code, InterruptibleCall) else set()
-    tops = sys._current_frames()
-    for thread in threading.enumerate():
-        if isinstance(thread, PoolThread):
-            continue
-        work = _work_of(tops.get(thread.ident or 0))
-        if thread in awaited:
-            yield ForeignCall(thread)
-        elif (
-            (work.get(current_resources) is owner)
-            if isinstance(work, Context)
-            else (work is not None and work in awaited)
-        ):
-            yield ForeignCall(thread, work)
+    def fail_if_lost(self, reason: type[Interruption]) -> None:
+        """An exception that arrives just after the function has returned ends the pool's thread, but not the future."""
+        thread = self._thread
+        if isinstance(self._work, Future) and thread is not None and not thread.is_alive():
+            with suppress(InvalidStateError):
+                self._work.set_exception(reason())
 
 
-def _work_of(top: FrameType | None) -> Future[Any] | Context | None:
-    """Return the future of a ``ThreadPoolExecutor`` call on the stack of *top*, or the context of an anyio call."""
+def foreign_threads() -> list[threading.Thread]:
+    """Return the threads that the project has started."""
+    return [each for each in threading.enumerate() if is_foreign(each) and not each.name.startswith("pgqueue-")]
+
+
+def find_calls(resources: AttemptResources, awaited: Collection[object]) -> Iterator[tuple[threading.Thread, Work]]:
+    """Yield the calls that are *awaited*, and those that are known to run in the context of the attempt."""
+    for thread in foreign_threads():
+        work = work_of(thread)
+        is_awaited = thread in awaited or (isinstance(work, Future) and work in awaited)
+        is_from_anyio = isinstance(work, Context) and work.get(current_resources) is resources
+        if is_awaited or is_from_anyio or (last_user_of(thread) is resources and is_in_query(thread)):
+            yield thread, work
+
+
+def work_of(thread: threading.Thread) -> Work:
+    """Return the outermost call of a pool that *thread* is running."""
     work, name = None, ""
-    for frame, _line in traceback.walk_stack(top) if top else ():
+    for frame in frames_of(thread):
         callee, name = name, frame.f_code.co_qualname
         if name == "_WorkItem.run":
             work = getattr(frame.f_locals.get("self"), "future", None)
@@ -72,15 +86,19 @@ def _work_of(top: FrameType | None) -> Future[Any] | Context | None:
     return work if isinstance(work, Future | Context) else None
 
 
-def _awaited_by(code: InterruptibleCall) -> Iterator[object]:
-    """Yield the futures and threads for which a sync task is waiting."""
-    for frame, _line in code.frames():
+def awaited_by(thread: threading.Thread, loops: Iterable[asyncio.AbstractEventLoop]) -> Iterator[object]:
+    """Yield the futures and threads for which a sync task is waiting, in its *thread* or its event *loops*."""
+    for frame in frames_of(thread):
         if frame.f_code.co_qualname in ("Future.result", "Future.exception", "Thread.join"):
             yield frame.f_locals.get("self")
         elif frame.f_code.co_qualname == "ThreadPoolExecutor.shutdown":
-            yield from getattr(frame.f_locals.get("self"), "_threads", set()).copy()
+            yield from _running_in(frame.f_locals.get("self"))
         elif frame.f_globals.get("__name__") == Future.__module__:  # ``map()``, ``wait()`` or ``as_completed()``
             futures = frame.f_locals.get("fs", ())
             yield from futures.copy() if hasattr(futures, "copy") else ()
-    for loop in code.loops():  # These run its ``to_thread()`` calls.
-        yield from getattr(getattr(loop, "_default_executor", None), "_threads", set()).copy()
+    for loop in loops:  # Their pools run the ``to_thread()`` calls.
+        yield from _running_in(getattr(loop, "_default_executor", None))
+
+
+def _running_in(pool: object) -> Iterator[Work]:
+    return map(work_of, getattr(pool, "_threads", set()).copy())

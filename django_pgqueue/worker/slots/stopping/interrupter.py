@@ -13,8 +13,9 @@ from django_pgqueue.core import clock
 from django_pgqueue.exceptions import Interruption, TaskTimeout
 from django_pgqueue.worker.slots.interruption import REPEAT_SECONDS
 from django_pgqueue.worker.slots.job import InFlightJob
-from django_pgqueue.worker.slots.resources import POLL_SECONDS
 from django_pgqueue.worker.threads import RestartingThread
+
+from .stop import POLL_SECONDS
 
 STARTUP_POLL_SECONDS = 0.1  # The polling interval for a job to interrupt whose task has not been called yet.
 STOP_SECONDS = 1.0  # If the thread is blocked, the child must still end its programs before it is killed.
@@ -78,8 +79,8 @@ class Interrupter(RestartingThread):
             if at <= clock.now():
                 self._interrupt_at[job] = clock.now() + REPEAT_SECONDS
                 due.append((job, reason))
-            elif job.resources is not None:
-                job.resources.keep_stopping()
+            elif stop := job.stop:
+                stop.poll()
         # Otherwise a waiting task could get a connection that an interruption frees, and start its query.
         for job, reason in sorted(due, key=lambda each: _has_connection(each[0])):
             job.interrupt(reason)

@@ -56,7 +56,7 @@ class SignalState:
         self._idle_timers = [timer for timer in _TIMERS if not any(signal.getitimer(timer))]  # a profiler may use one
         self._wakeup_descriptor = signal.set_wakeup_fd(-1)
         signal.set_wakeup_fd(self._wakeup_descriptor)
-        _watch_for_changes()
+        patch_signal_functions()
         _changes.clear()
 
     def restore(self) -> None:
@@ -77,7 +77,7 @@ class SignalState:
 
 
 @cache
-def _watch_for_changes() -> None:
+def patch_signal_functions() -> None:
     """
     Record calls of the functions that change handlers and the mask. Comparing all of these would slow down short jobs.
 

@@ -2,8 +2,8 @@
 End the programs of an interrupted attempt, with their descendants. This reads ``/proc``, so it works only on Linux.
 
 A program belongs to an attempt if it was started during the attempt, and either the attempt is waiting for it or
-nothing else refers to its ``Popen``. That excludes a browser or a process pool that jobs share, even if this attempt
-started it. Programs stay in the worker's process group, so that Ctrl-C and signals to the group reach them.
+nothing else refers to its ``Popen``. That usually excludes a browser or a process pool that jobs share, but not always,
+so the child is replaced afterward. Programs stay in the worker's process group, so that Ctrl-C reaches them.
 
 They are looked up just before the exception is sent, so one that starts within those milliseconds can be missed.
 """
@@ -16,144 +16,222 @@ import subprocess
 import sys
 import threading
 import time
-import traceback
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
 from math import inf
 from pathlib import Path
 from typing import NamedTuple
 
+from django_pgqueue.worker.slots.interruption import frames_of
+
 logger = logging.getLogger("django_pgqueue")
 
 TERMINATE_SECONDS = 1.0  # Between SIGTERM and SIGKILL. At shutdown, an interrupted attempt has two seconds.
+SCAN_SECONDS = 0.5  # For this long, all attempts share one scan of the machine's processes.
 
 _PROC = Path("/proc")
 _TICK = 1 / os.sysconf("SC_CLK_TCK")
 _WAITING_METHODS = ("Popen.wait", "Popen.communicate", "BaseProcess.join")
+_STATE_FIELD, _STARTED_FIELD = 0, 19  # In /proc/…/stat, after the program's name.
 
 
-class _Process(NamedTuple):
+class Process(NamedTuple):
     """Process ids are reused, so the start time, in ticks since boot, is part of the identity."""
 
     pid: int
     started: int
 
+    @property
+    def is_running(self) -> bool:
+        return self in _running([self.pid])
+
 
 class Programs:
-    """The programs to end for an attempt that began at the monotonic time *since*. True while any is running."""
+    """The programs of an attempt that began at the monotonic time *since*. *on_end* is called before any is ended."""
 
-    def __init__(self, since: float) -> None:
+    def __init__(self, since: float, on_end: Callable[[], None]) -> None:
         self._since = since
+        self._on_end = on_end
         self._lock = threading.Lock()
-        self._kill_at: dict[_Process, float] = {}  # Infinite until it has been sent SIGTERM.
-        self._noted: dict[_Process, set[_Process]] = {}  # Each with its descendants.
+        self._kill_at: dict[Process, float] = {}  # Infinite until it has been sent SIGTERM.
+        self._noted: dict[Process, set[Process]] = {}  # Each with its descendants.
 
-    def __bool__(self) -> bool:
-        return bool(self._kill_at)
+    # ---- finding them
 
     def note_started_by(self, thread: threading.Thread) -> None:
         """Remember the programs that *thread* has started and that are still referred to, for `add_abandoned`."""
-        if pids := {*map(int, _read(f"self/task/{thread.native_id}/children").split())} - _unreferenced():
-            parents = self._recent_processes()
-            self._noted = self._noted | {each: _tree([each], parents) for each in parents if each.pid in pids}
+        started = self._recent(_running(_children_of(thread) - _unreferenced()))
+        self._noted = self._noted | {each: _with_descendants([each]) for each in started}
 
-    def add_awaited_by(self, thread: threading.Thread, *, only_noted: bool = False) -> bool:
-        """Add the programs whose exit or output *thread* is waiting for. Return whether there are any."""
-        if not (awaited := set(_awaited_by(thread)) - _streams("self")):
-            return False
-        parents = self._recent_processes()
-        # A program that has exited may have left its pipe to a process that is no longer its descendant.
-        found = [each for each in parents if each.pid in awaited or _streams(each.pid) & awaited]
-        found = [each for each in found if each in self._noted or not only_noted]
-        self._add(_tree(found, parents))
-        return bool(found)
+    def awaited_by(self, thread: threading.Thread, *, only_noted: bool = False) -> set[Process]:
+        """Return the programs whose exit or output *thread* is waiting for, with their descendants."""
+        if only_noted and not self._noted:
+            return set()
+        wait = _wait_of(thread)
+        found = self._recent(_running(wait.pids))
+        if wait.pipes:
+            started = self._recent(_running(_children_of(thread))) | self._noted.keys()
+            found |= {each for each in started if _streams(each.pid) & wait.pipes}
+            # A program that has exited may have left its pipe to a process that is no longer our descendant.
+            found |= {each for each in self._recent(_scan.processes()) if _scan.streams(each) & wait.pipes}
+        return _with_descendants(found & self._noted.keys() if only_noted else found)
+
+    def remaining(self, threads: Iterable[threading.Thread]) -> set[Process]:
+        """Return all known programs that are still running, and those of *threads*."""
+        found = set(self._kill_at)
+        for thread in threads:
+            self.note_started_by(thread)  # It may wait for them in ``select()`` or in an event loop.
+            found |= self.awaited_by(thread)
+        return _with_descendants(found.union(*self._noted.values()))
+
+    def _recent(self, processes: Iterable[Process]) -> set[Process]:
+        """Return those of *processes* that were started during the attempt."""
+        if sys.platform != "linux":
+            return set()
+        since = time.clock_gettime(time.CLOCK_BOOTTIME) - (time.monotonic() - self._since) - _TICK
+        return {each for each in processes if each.started * _TICK >= since}
+
+    # ---- ending them
+
+    @property
+    def are_running(self) -> bool:
+        """Whether any program that was added has yet to exit."""
+        return bool(self._kill_at)
+
+    def add(self, processes: Collection[Process]) -> None:
+        """Have `send_signals` end *processes*."""
+        self._on_end()
+        with self._lock:
+            self._kill_at = dict.fromkeys(processes, inf) | self._kill_at
 
     def add_abandoned(self) -> None:
-        """After the task has ended, add the noted programs that only it referred to, and the orphans of the others."""
-        if self._noted.keys() - self._kill_at.keys():
-            gc.collect()
+        """After the task has ended, add the noted programs that only it referred to, and what exited ones have left."""
+        if any(each.is_running for each in self._noted.keys() - self._kill_at.keys()):
+            gc.collect()  # A reference cycle may be keeping a ``Popen``.
         for process, tree in self._noted.items():
-            if process.pid in _unreferenced() or process not in self._recent_processes():
-                self._add(tree)
+            if process.pid in _unreferenced() or not process.is_running:
+                self.add(tree)
 
-    def add_noted(self) -> None:
-        """Add all noted programs. Call this only when no job can be sharing one."""
-        self._add(set().union(*self._noted.values()))
-
-    def end(self, *, at_once: bool = False) -> None:
+    def send_signals(self) -> None:
         """Send the signals that are due, and forget the programs that have exited."""
         with self._lock:
-            if not self._kill_at:
-                return
             now = time.monotonic()
-            running = _tree(self._kill_at, self._recent_processes())
-            self._kill_at = {each: self._kill_at.get(each, inf) for each in sorted(running)}
+            # Parents first, so that a shell doesn't continue with its next command.
+            running = sorted(_with_descendants(self._kill_at), key=lambda each: (each.started, each.pid))
+            # What a program starts after its SIGTERM may be its cleanup, so that gets only the SIGKILL.
+            latest = max(self._kill_at.values(), default=inf)
+            self._kill_at = {each: self._kill_at.get(each, latest) for each in running}
             for process, kill_at in self._kill_at.items():
                 with suppress(OSError):  # It has just exited, or belongs to another user.
-                    if at_once or kill_at <= now:
+                    if kill_at <= now:
                         os.kill(process.pid, signal.SIGKILL)
                     elif kill_at == inf:
                         self._kill_at[process] = now + TERMINATE_SECONDS
                         os.kill(process.pid, signal.SIGTERM)
                         logger.info("Terminating process %s, which an interrupted task started.", process.pid)
 
-    def _add(self, processes: Collection[_Process]) -> None:
-        with self._lock:
-            self._kill_at = dict.fromkeys(processes, inf) | self._kill_at
 
-    def _recent_processes(self) -> dict[_Process, int]:
-        """Return the running processes that were started during the attempt, each with its parent's id."""
-        if sys.platform != "linux":
-            return {}
-        since = time.clock_gettime(time.CLOCK_BOOTTIME) - (time.monotonic() - self._since) - _TICK
-        parents = {}
-        for directory in _PROC.glob("[0-9]*"):
-            # The program's name is in parentheses, and may contain any character.
-            fields = _read(f"{directory.name}/stat").rpartition(") ")[2].split()
-            if fields and fields[0] != "Z" and int(fields[19]) * _TICK >= since:
-                parents[_Process(int(directory.name), int(fields[19]))] = int(fields[1])
-        return parents
+def reads_from(thread: threading.Thread, processes: Iterable[Process]) -> bool:
+    """Return whether *thread* is waiting for a pipe of one of *processes*."""
+    pipes = _wait_of(thread).pipes
+    return bool(pipes) and any(_streams(each.pid) & pipes for each in processes)
 
 
-def _awaited_by(thread: threading.Thread) -> Iterator[int | str]:
-    """Yield the ids of the processes, and the names of the pipes, for which *thread* is waiting."""
-    top = sys._current_frames().get(thread.ident or 0)
-    for frame, _line in traceback.walk_stack(top) if top else ():
-        if frame.f_code.co_qualname in _WAITING_METHODS and (process := frame.f_locals.get("self")) is not None:
-            yield process.pid
+class _Scan:
+    """All processes of the machine. There may be thousands, and one thread interrupts all tasks."""
+
+    def __init__(self) -> None:
+        self._expires_at = -inf
+        self._processes: set[Process] = set()
+        self._streams: dict[Process, set[str]] = {}
+
+    def processes(self) -> set[Process]:
+        if time.monotonic() > self._expires_at:
+            self._processes = _running(int(each.name) for each in _PROC.glob("[0-9]*"))
+            self._streams = {}
+            self._expires_at = time.monotonic() + SCAN_SECONDS
+        return self._processes
+
+    def streams(self, process: Process) -> set[str]:
+        streams = self._streams.get(process)
+        if streams is None:
+            streams = self._streams[process] = _streams(process.pid)
+        return streams
+
+
+_scan = _Scan()
+
+
+class _Wait(NamedTuple):
+    """The ids of the processes, and the names of the pipes, for which a thread is waiting."""
+
+    pids: set[int]
+    pipes: set[str]
+
+
+def _wait_of(thread: threading.Thread) -> _Wait:
+    pids, descriptors = set(), set()
+    for frame in frames_of(thread):
+        process = frame.f_locals.get("self") if frame.f_code.co_qualname in _WAITING_METHODS else None
+        if process is not None:
+            pids.add(process.pid)
             for name in ("stdout", "stderr"):
                 with suppress(AttributeError, ValueError):  # There is no pipe, or it is closed.
-                    yield from _pipes("self", [getattr(process, name).fileno()])
+                    descriptors.add(getattr(process, name).fileno())
     # os.system() and reading a pipe have no Python frame. The first argument of the system call says what they await.
     directory = f"self/task/{thread.native_id}"
     call, function = _read(f"{directory}/syscall"), _read(f"{directory}/wchan")
-    if len(words := call.split()) > 3 and call == _read(f"{directory}/syscall"):
+    words = call.split()
+    if (function == "do_wait" or "pipe_" in function) and len(words) > 3 and call == _read(f"{directory}/syscall"):
+        argument = int(words[1], 16)
         if function == "do_wait":
-            yield int(words[1], 16)
-        elif "pipe_" in function:
-            yield from _pipes("self", [int(words[1], 16)])
+            pids.add(argument)
+        else:
+            descriptors.add(argument)
+    pipes = set(_pipes("self", descriptors))
+    return _Wait(pids, pipes - _streams("self") if pipes else pipes)  # Every program inherits the worker's streams.
+
+
+def _running(pids: Iterable[int]) -> set[Process]:
+    processes = set()
+    for pid in pids:
+        # The program's name is in parentheses, and may contain any character.
+        fields = _read(f"{pid}/stat").rpartition(") ")[2].split()
+        if fields and fields[_STATE_FIELD] != "Z":
+            processes.add(Process(pid, int(fields[_STARTED_FIELD])))
+    return processes
+
+
+def _with_descendants(roots: Iterable[Process]) -> set[Process]:
+    """Return those of *roots* that are running, with their descendants."""
+    tree: set[Process] = set()
+    generation = {each for each in roots if each.is_running}
+    while generation:
+        tree |= generation
+        children: set[int] = set()
+        for process in generation:
+            with suppress(OSError):  # It has just exited.
+                for thread in (_PROC / f"{process.pid}/task").iterdir():
+                    children.update(map(int, _read(thread / "children").split()))
+        generation = _running(children - {each.pid for each in tree})
+    return tree
+
+
+def _children_of(thread: threading.Thread) -> set[int]:
+    return set(map(int, _read(f"self/task/{thread.native_id}/children").split()))
 
 
 def _streams(pid: int | str) -> set[str]:
+    """Return the pipes among the standard input, output and error of a process."""
     return set(_pipes(pid, range(3)))
 
 
 def _pipes(pid: int | str, descriptors: Collection[int]) -> Iterator[str]:
     for descriptor in descriptors:
         with suppress(OSError):
-            if (name := (_PROC / f"{pid}/fd/{descriptor}").readlink().name).startswith("pipe:"):
+            name = (_PROC / f"{pid}/fd/{descriptor}").readlink().name
+            if name.startswith("pipe:"):
                 yield name
-
-
-def _tree(roots: Collection[_Process], parents: dict[_Process, int]) -> set[_Process]:
-    """Return those of *roots* that are running, with their descendants."""
-    tree: set[_Process] = set()
-    generation = parents.keys() & roots
-    while generation:
-        tree |= generation
-        pids = {each.pid for each in generation}
-        generation = {each for each, parent in parents.items() if parent in pids} - tree
-    return tree
 
 
 def _unreferenced() -> set[int]:
@@ -161,7 +239,7 @@ def _unreferenced() -> set[int]:
     return {each.pid for each in list(getattr(subprocess, "_active", ()))}
 
 
-def _read(path: str) -> str:
+def _read(path: str | Path) -> str:
     try:
         return (_PROC / path).read_text(errors="replace")
     except OSError:

@@ -51,7 +51,7 @@ class SoftTimeout:
             self._is_armed = True
             return function()
 
-        _wrap_waits()
+        patch_connection_wait()
         with ExitStack() as stack:
             stack.callback(vars(_thread).clear)
             _thread.soft_timeout = self
@@ -62,7 +62,9 @@ class SoftTimeout:
     def expire(self) -> None:
         """Raise the exception, or move *at* to try again. This may block for several seconds to cancel a statement."""
         with self._lock:
-            if self._is_armed and self._call.is_in_user_code:
+            if self._call.reason is not None:  # The task is cleaning up after an interruption.
+                self.at = inf
+            elif self._is_armed and self._call.is_in_user_code:
                 if self._is_in_query or self._waits_for is not None:
                     self._is_overdue = True
                     if self._waits_for not in _TRANSACTION_ENDS:
@@ -116,7 +118,7 @@ class SoftTimeout:
 
 
 @cache
-def _wrap_waits() -> None:
+def patch_connection_wait() -> None:
     """Pass the waits of Django's connections to their thread's soft timeout, if there is one."""
     original = psycopg.Connection.wait
 

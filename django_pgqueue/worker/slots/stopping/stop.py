@@ -1,0 +1,249 @@
+"""
+Stop one attempt: its task, the calls that it has in other threads, and their queries and programs.
+
+Two rules decide the order of the steps:
+
+- Code never sees a failure that the worker has caused. A query or a program is ended only after the code that waits
+  for it is sure to get the interruption instead. Otherwise it runs until the child exits.
+- Cleanup completes. What the task starts after an interruption is left alone until the next one.
+"""
+
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import Future
+from enum import Enum, auto
+from math import inf
+from typing import Any, NoReturn
+
+from django_pgqueue.core import clock
+from django_pgqueue.exceptions import Interruption
+from django_pgqueue.execution.current import AttemptResources
+from django_pgqueue.execution.thread_holds import holding
+from django_pgqueue.worker.slots.interruption import CancellableCall, InterruptibleCall
+
+from .calls import Call, WorkerCall, is_in_query
+from .foreign_calls import ForeignCall, Work, awaited_by, find_calls, foreign_threads, work_of
+from .nested_loop import NestedLoop
+from .programs import Process, Programs, reads_from
+
+POLL_SECONDS = 0.2
+
+
+class State(Enum):
+    REQUESTED = auto()  # The task can't be interrupted yet, for example because it is recording an effect.
+    INTERRUPTING = auto()  # The attempt must not end, because not all of its calls and programs are known.
+    CLEANING_UP = auto()  # The task has been interrupted. The attempt ends when its calls and programs have.
+
+
+class AttemptStop:
+    """
+    Stops the attempt that owns *resources*, for *reason*. The interrupter calls `interrupt`, and then `poll`.
+
+    *worker_calls* are the attempt's unfinished calls, which *resources* keeps up to date.
+    """
+
+    def __init__(
+        self,
+        resources: AttemptResources,
+        task: InterruptibleCall | CancellableCall,
+        reason: type[Interruption],
+        worker_calls: dict[Future[Any], WorkerCall],
+        programs: Programs,
+    ) -> None:
+        self.task = task
+        self._resources = resources
+        self._reason = reason
+        self._state = State.REQUESTED
+        self._interrupted_at = 0.0
+        self._worker_calls = worker_calls
+        self._foreign_calls: list[ForeignCall] = []
+        self._nested_loop: NestedLoop | None = None  # Until the sync task that runs it is interrupted.
+        self._nested_call: ForeignCall | None = None  # In the task's own thread, for ``async_to_sync()``.
+        self._programs = programs
+
+    # ---- in the interrupter
+
+    def interrupt(self) -> None:
+        """Interrupt the task, and stop what it has started so far."""
+        next_state, self._state = self._state, State.INTERRUPTING
+        try:
+            earlier_calls = self._worker_calls.copy()  # First, so that the task's cleanup is not among them.
+            if self._interrupt_task():
+                next_state = State.CLEANING_UP
+            if next_state is State.CLEANING_UP:
+                self._interrupted_at = clock.now()
+                _make_due(earlier_calls)
+                self._stop_due_calls()
+        finally:
+            self._state = next_state
+
+    def poll(self) -> None:
+        """Stop the queries and programs that the interrupted code has begun to wait for since."""
+        if self._state is State.REQUESTED:
+            self.interrupt()
+            return
+        task = self.task
+        if isinstance(task, InterruptibleCall) and task.is_in_user_code:
+            self._poll_sync_task(task)
+        # A coroutine can make more calls before its cancellation reaches it.
+        _make_due({future: call for future, call in self._worker_calls.copy().items() if not call.is_cleanup})
+        for call in self._foreign_calls:
+            call.fail_if_lost(self._reason)
+        self._stop_due_calls()
+
+    def _interrupt_task(self) -> bool:
+        task = self.task
+        if not task.is_in_user_code:
+            return False
+        if isinstance(task, CancellableCall):
+            self._find_foreign_calls()
+            return task.interrupt(self._reason)
+        # Look first, because the task's cleanup may kill the parent of other processes.
+        self._programs.note_started_by(task.thread)
+        self._find_foreign_calls()
+        nested_loop = NestedLoop.of(task)
+        if nested_loop is None or task.reason is not None:
+            return self._interrupt_thread(task)
+        if not task.announce(self._reason):
+            return False
+        work = work_of(task.thread)
+        self._nested_loop = nested_loop
+        nested_loop.cancel()
+        if work is not None:
+            self._nested_call = self._add_foreign_call(task.thread, work)
+            nested_loop.wait_until_cancelled()
+        return True
+
+    def _interrupt_thread(self, task: InterruptibleCall) -> bool:
+        awaited = self._programs.awaited_by(task.thread)
+        was_sent = task.interrupt(self._reason)
+        if was_sent and awaited:
+            self._end_programs(awaited)
+        return was_sent
+
+    def _poll_sync_task(self, task: InterruptibleCall) -> None:
+        loop, call = self._nested_loop, self._nested_call
+        if loop is not None and not loop.is_cleaning_up:
+            self._find_foreign_calls()
+            self._interrupt_thread(task)
+            self._nested_loop = None
+            loop.release()
+        elif call is not None and call.thread is not None and not call.was_interrupted:
+            # It waits for neither a query nor a program, but the task's own thread can be interrupted anywhere.
+            if not is_in_query(task.thread) and self._interrupt_thread(task):
+                call.begin_cleanup()
+        elif task.was_sent_exception:
+            # Leaving a ``with Popen()`` block waits for the program. One that the cleanup has started may finish.
+            awaited = self._programs.awaited_by(task.thread, only_noted=True)
+            if awaited:
+                self._end_programs(awaited)
+
+    def _find_foreign_calls(self) -> None:
+        awaited: set[object] = set()
+        if isinstance(self.task, InterruptibleCall):
+            loops = self.task.loops()
+            if nested_loop := NestedLoop.of(self.task):
+                loops.append(nested_loop.loop)
+            awaited.update(awaited_by(self.task.thread, loops))
+        for thread, work in find_calls(self._resources, awaited):
+            self._add_foreign_call(thread, work)
+
+    def _add_foreign_call(self, thread: threading.Thread, work: Work) -> ForeignCall:
+        call = next((each for each in self._foreign_calls if each.thread is thread), None)
+        if call is None:
+            call = ForeignCall(thread, work)
+            self._foreign_calls.append(call)
+        return call
+
+    def _stop_due_calls(self) -> None:
+        for call in self._calls():
+            thread = call.thread
+            if thread is not None and call.is_due:
+                with holding(thread):
+                    if call.is_due:
+                        self._stop_call(call, thread)
+        self._programs.send_signals()
+
+    def _stop_call(self, call: Call, thread: threading.Thread) -> None:
+        # Unless this interrupts it, look again, but less and less often: a call may hang for the whole grace period.
+        call.stop_at = clock.now() + (clock.now() - self._interrupted_at) / 4
+        if is_in_query(thread):
+            self.task.cut_off()
+            call.cancel_query(thread, self._reason)
+            return
+        awaited = self._programs.awaited_by(thread)
+        if awaited and call.send(thread, self._reason):
+            self._end_programs(awaited)
+
+    def _end_programs(self, processes: set[Process]) -> None:
+        """End *processes*. A thread that is reading their output must not take the end for the real one either."""
+        self.task.cut_off()
+        for thread in foreign_threads():
+            work = work_of(thread)
+            if reads_from(thread, processes):
+                call = self._add_foreign_call(thread, work)
+                if not call.is_cleaning_up:
+                    with holding(thread):
+                        call.send(thread, self._reason)
+        self._programs.add(processes)
+
+    def _calls(self) -> list[Call]:
+        return [*self._worker_calls.copy().values(), *self._foreign_calls]
+
+    # ---- in the attempt's threads
+
+    def raise_here(self) -> NoReturn:
+        """Raise the interruption in the calling thread, and leave it time to clean up."""
+        for call in self._calls():
+            if call.thread is threading.current_thread():
+                call.raise_here(self._reason)
+        raise self._reason
+
+    @property
+    def must_wait(self) -> bool:
+        """Whether `wait` may block."""
+        return self._has_running_calls or self._programs.are_running
+
+    @property
+    def _has_running_calls(self) -> bool:
+        if self._state is State.INTERRUPTING and isinstance(self.task, InterruptibleCall):
+            return True
+        if self.task.reason is None:  # The task returned first, so its calls are ordinary leftovers.
+            return False
+        return bool(self._worker_calls) or any(each.must_be_waited_for for each in self._foreign_calls)
+
+    def wait(self) -> None:
+        """After the task has ended, wait for the rest. If that outlasts the grace period, the child is replaced."""
+        self._wait_while(lambda: self._has_running_calls)
+        self._programs.add_abandoned()
+        self._wait_while(lambda: self._programs.are_running)
+
+    def _wait_while(self, condition: Callable[[], bool]) -> None:
+        while condition():
+            self._programs.send_signals()
+            time.sleep(POLL_SECONDS / 4)
+
+    # ---- when the child exits
+
+    def remaining_programs(self) -> set[Process]:
+        """Return all programs of an attempt that has not stopped. No job can be sharing them any more."""
+        threads = set()
+        if self.task.is_in_user_code:
+            self._find_foreign_calls()
+            threads.add(self.task.thread)
+        threads.update(call.thread for call in self._calls())
+        return self._programs.remaining([each for each in threads if each is not None])
+
+
+def awaited_in_foreign_threads(since: float) -> set[Process]:
+    """Return the programs, started after the monotonic time *since*, for which the project's threads are waiting."""
+    programs = Programs(since, on_end=lambda: None)
+    return {process for thread in foreign_threads() for process in programs.awaited_by(thread)}
+
+
+def _make_due(calls: dict[Future[Any], WorkerCall]) -> None:
+    """Cancel those of *calls* that are queued, and have the running ones stopped."""
+    for future, call in calls.items():
+        if not call.is_record and not future.cancel() and call.stop_at == inf:
+            call.stop_at = 0.0
