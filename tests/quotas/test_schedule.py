@@ -16,6 +16,7 @@ from django_pgqueue.db.base import fetch
 from django_pgqueue.db.quotas import Limit
 from django_pgqueue.execution.committing import commit_alone
 from django_pgqueue.models import QuotaState
+from tests.support.rows import locked, unchanged, while_committing
 
 pytestmark = pytest.mark.django_db
 
@@ -117,8 +118,63 @@ class TestReserving:
 
         assert [hours(later - earlier) for earlier, later in pairwise(starts)] == [1] * 19
 
+    @pytest.mark.django_db(transaction=True)
+    def test_a_reservation_follows_one_that_commits_while_it_waits(self):
+        reserve()
+
+        assert hours(while_committing(reserve, reserve).wait) == 2
+
+    def test_a_refused_call_does_not_delay_one_that_fits_in_the_burst(self):
+        bursting = HOURLY._replace(burst=3)
+        reserve(bursting, cost=2)
+
+        assert not reserve(bursting, cost=3, max_wait=1).is_reserved
+
+        assert waits(1, limit=bursting) == [0]
+
+    def test_a_call_that_got_its_turn_adds_nothing_to_the_backlog(self):
+        reserve(HOURLY._replace(burst=3))
+
+        assert hours(reserve(HOURLY._replace(burst=3)).backlog) == 0
+
+    def test_a_much_lower_rate_does_not_overflow_the_backlog(self):
+        fast = Limit("api", 10**15, HOUR, 1)
+        for _ in range(2):
+            reserve(fast, cost=10**15, max_wait=0)
+
+        assert waits(1) == [24]
+
 
 class TestPausing:
+    def test_the_pause_of_an_idle_quota_counts_from_now(self):
+        bursting = HOURLY._replace(burst=3)
+        reserve(bursting)
+        let_pass(100)
+
+        quotas.pause(run, bursting, 5 * HOUR)
+
+        assert quotas.prune(connection, 0, 10).deleted == 0
+        assert waits(1, limit=bursting) == [5]
+
+    def test_a_burst_after_a_pause_does_not_overtake_waiting_callers(self):
+        waits(1, 1, 1)
+
+        quotas.pause(run, HOURLY, 5 * HOUR)
+
+        assert waits(1, limit=HOURLY._replace(burst=24)) == [7]
+
+    def test_only_the_named_quota_is_affected(self):
+        quotas.pause(run, HOURLY._replace(name="a"), 9 * HOUR)
+
+        with unchanged(QuotaState.objects.get().pk, model=QuotaState):
+            assert waits(1) == [0]
+            quotas.pause(run, HOURLY, HOUR)
+            assert hours(quotas.postponed(run, "api")) == 1
+            run(quotas.SHIFT_SQL, {"name": "api", "step": "2 hours"})
+            assert not quotas.resume(run, "api")
+
+        assert [name for name, _ in quotas.longest_pauses(connection, 10)] == ["a"]
+
     def test_waiting_callers_keep_their_order_and_spacing(self):
         _, *turns = (reserve() for _ in range(4))
 
@@ -130,7 +186,7 @@ class TestPausing:
     def test_a_pause_is_extended_but_never_shortened(self):
         _, turn = reserve(), reserve()
 
-        for length in (5, 2, 7, 7):
+        for length in (5, 7, 7, 2):
             quotas.pause(run, HOURLY, length * HOUR)
 
         assert hours(quotas.postponed(run, "api")) == 7
@@ -165,3 +221,12 @@ def test_only_quotas_that_have_been_idle_for_long_are_pruned():
 
     assert [(each.deleted, each.finished) for each in (first, second)] == [(1, False), (1, True)]
     assert {str(each) for each in QuotaState.objects.all()} == {"recent", "booked", "paused"}
+
+
+@pytest.mark.django_db(transaction=True)
+def test_a_quota_that_is_being_reserved_is_not_pruned():
+    reserve()
+    let_pass(3)
+
+    with locked(QuotaState.objects.get().pk, model=QuotaState):
+        assert quotas.prune(connection, 0, 10).deleted == 0

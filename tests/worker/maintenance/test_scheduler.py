@@ -3,11 +3,13 @@
 import logging
 import threading
 from datetime import UTC, datetime, timedelta
+from functools import partial
 
 import pytest
 
 from django_pgqueue import registry
 from django_pgqueue.db import declarations
+from django_pgqueue.db import schedules as schedule_statements
 from django_pgqueue.db.connection import WatchedConnection
 from django_pgqueue.models import Declaration, Job, Schedule, ScheduleProgress
 from django_pgqueue.worker.child import schedule_sync
@@ -678,3 +680,29 @@ def test_equal_declarations_are_read_once(monkeypatch):
         found = declarations.read_declarations(own.session.connection, "default", "own")
 
     assert (len(rows), len(found.all), len(found.own)) == (4, 2, 2)
+
+
+def before_locking_ticks(monkeypatch, action):
+    lock_due = schedule_statements.lock_due
+
+    def act_and_lock(*arguments):
+        monkeypatch.setattr(schedule_statements, "lock_due", lock_due)
+        action()
+        return lock_due(*arguments)
+
+    monkeypatch.setattr(schedule_statements, "lock_due", act_and_lock)
+
+
+@pytest.mark.parametrize("is_disabled", [False, True], ids=["served by another worker", "disabled"])
+def test_a_tick_is_checked_again_under_its_lock(monkeypatch, is_disabled):
+    definitions = {"one": definition(overlap=True)}
+    with SchedulingWorker("slow", definitions) as slow, SchedulingWorker("fast", definitions) as fast:
+        slow.work()
+        fast.work()
+        make_tick("one")
+        disable = partial(Schedule.objects.update, is_enabled=False)
+        before_locking_ticks(monkeypatch, disable if is_disabled else fast.work)
+
+        slow.work()
+
+    assert jobs().count() == (0 if is_disabled else 1)
