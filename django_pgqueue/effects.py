@@ -37,10 +37,10 @@ from .db import effects
 from .db.base import (
     ERRORS,
     Connection,
-    is_in_transaction,
     is_lock_conflict,
     is_read_only,
     is_refusal,
+    is_session_in_transaction,
     run_unwrapped,
 )
 from .exceptions import ClaimLost, Fail, Hold, Interruption, Snooze
@@ -330,7 +330,7 @@ def _open_transactions() -> list[Any]:
 def _is_open(connection: BaseDatabaseWrapper) -> bool:
     if is_in_test(connection):
         return not all(map(is_from_test_case, connection.atomic_blocks))
-    return not connection.get_autocommit() or is_in_transaction(connection)
+    return not connection.get_autocommit() or is_session_in_transaction(connection)
 
 
 def _check_no_open_transactions() -> None:

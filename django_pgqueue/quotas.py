@@ -152,7 +152,7 @@ class _Acquisition:
         self._is_first = False
         self._task_path = attempt.task_path or ""
         # ``None`` without a job to snooze. The framework of a task source, such as Celery, would record a failure.
-        self._use = None if ":" in self._task_path else attempt.quotas
+        self._use = None if attempt.is_from_source else attempt.quotas
         # A refusal would leave an effect's outcome unknown.
         self._max_wait = inf if is_in_effect.get() or max_wait is None else max_wait
 

@@ -291,7 +291,8 @@ def _statically_imported() -> set[str]:
         if name in found or (config := apps.get_containing_app_config(name)) is None:
             continue
         found.add(name)
-        pending.append(parent := name.rpartition(".")[0])
+        parent = name.rpartition(".")[0]
+        pending.append(parent)
         base = Path(config.path, *name.removeprefix(config.name).split("."))
         package, path = (name, base / "__init__.py") if base.is_dir() else (parent, base.with_suffix(".py"))
         for node in _nodes(path):

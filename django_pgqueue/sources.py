@@ -80,7 +80,7 @@ def mark_started(
         alias, job = current._database, current.job
         sql, values = running.start_statement(job.claim, metadata, is_last, unless)
         connection = connections[alias]
-        if connection.get_autocommit() and not base.is_in_transaction(connection):
+        if connection.get_autocommit() and not base.is_session_in_transaction(connection):
             rows = run_unwrapped(connection, running.ALONE_SQL + sql, parameters | values)[-1]
         else:
             with committing(alias) as connection:

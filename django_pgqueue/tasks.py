@@ -33,7 +33,7 @@ from asgiref.sync import sync_to_async
 from . import registry
 from .compat import BaseTaskBackend, InvalidTask, TaskContext, alters_data, task_backends
 from .compat import Task as DjangoTask
-from .core import django_backends, hints, serialization, task_options
+from .core import hints, other_backends, serialization, task_options
 from .core.backoff import Backoff
 from .core.context import Context
 from .core.job_result import JobResult, Progress
@@ -146,10 +146,10 @@ class Task(TaskWithOptions, Generic[P, R]):
         backend: Any = self.get_backend()
         if getattr(backend, "checks_calls", False):
             return super().enqueue(*args, **kwargs)  # type: ignore[return-value]  # tools such as Sentry wrap it
-        call = django_backends.normalize(backend, self, args, kwargs)
-        if django_backends.is_in_memory(backend):
-            return django_backends.enqueue_in_memory(backend, self, call)
-        return DjangoTask.enqueue(django_backends.with_run_after(self), *args, **kwargs)  # type: ignore[return-value]
+        call = other_backends.normalize(backend, self, args, kwargs)
+        if other_backends.is_in_memory(backend):
+            return other_backends.enqueue_in_memory(backend, self, call)
+        return DjangoTask.enqueue(other_backends.with_run_after(self), *args, **kwargs)  # type: ignore[return-value]
 
     @alters_data
     async def aenqueue(self, *args: P.args, **kwargs: P.kwargs) -> "JobResult[R]":
@@ -157,10 +157,10 @@ class Task(TaskWithOptions, Generic[P, R]):
         backend: Any = self.get_backend()
         if getattr(backend, "checks_calls", False):
             return await super().aenqueue(*args, **kwargs)  # type: ignore[return-value]
-        call = django_backends.normalize(backend, self, args, kwargs)
-        if django_backends.is_in_memory(backend):
-            return await sync_to_async(django_backends.enqueue_in_memory)(backend, self, call)
-        return await DjangoTask.aenqueue(django_backends.with_run_after(self), *args, **kwargs)  # type: ignore[return-value]
+        call = other_backends.normalize(backend, self, args, kwargs)
+        if other_backends.is_in_memory(backend):
+            return await sync_to_async(other_backends.enqueue_in_memory)(backend, self, call)
+        return await DjangoTask.aenqueue(other_backends.with_run_after(self), *args, **kwargs)  # type: ignore[return-value]
 
     @alters_data
     def enqueue_many(
@@ -181,10 +181,10 @@ class Task(TaskWithOptions, Generic[P, R]):
         backend = self.get_backend()
         if hasattr(backend, "enqueue_many"):
             return backend.enqueue_many(self, calls, job_keys)
-        if not django_backends.is_in_memory(backend):
+        if not other_backends.is_in_memory(backend):
             raise NotImplementedError(f"{type(backend).__name__} cannot enqueue many jobs at once.")
-        normalized = serialization.map_calls(partial(django_backends.normalize, backend, self), calls)
-        return [django_backends.enqueue_in_memory(backend, self, call).id for call in normalized]
+        normalized = serialization.map_calls(partial(other_backends.normalize, backend, self), calls)
+        return [other_backends.enqueue_in_memory(backend, self, call).id for call in normalized]
 
     @alters_data
     async def aenqueue_many(
@@ -274,7 +274,8 @@ class Task(TaskWithOptions, Generic[P, R]):
         if run_after is not None:
             changes["run_in"] = None
         for name in KEY_NAMES:
-            if isinstance(key := given[name], str) and parameters_in_braces(key, self.func):
+            key = given[name]
+            if isinstance(key, str) and parameters_in_braces(key, self.func):
                 message = (
                     f"using({name}={key!r:.80}) is a literal key, which is the same for every call. Use an f-string."
                 )

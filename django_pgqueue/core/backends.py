@@ -18,7 +18,8 @@ class ConfiguredBackend(BaseTaskBackend):
     def __init__(self, alias: str, params: dict[str, Any]) -> None:
         super().__init__(alias, params)
         self.options = backend_options(params)
-        if isinstance(given := params.get("QUEUES"), str):
+        given = params.get("QUEUES")
+        if isinstance(given, str):
             self.queues = {given}  # Django would split the string into characters
 
     @property

@@ -122,7 +122,8 @@ def edited_keys(task: Task, stored: Keys, old: Call | None, new: Call) -> Keys:
 
     job_key, lane = stored
     options = options_of(task)
-    if isinstance(key := options.job_key, CallKey):
+    key = options.job_key
+    if isinstance(key, CallKey):
         job_key = recomputed(job_key, lambda call: key.of(*call))
     if isinstance(options.order_key, CallKey) or isinstance(options.limit_key, CallKey):
         lane = recomputed(lane, lambda call: current_group(task, None, lambda: call), lambda each: each and each.name)

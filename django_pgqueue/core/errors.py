@@ -88,7 +88,8 @@ def clear_frames(error: BaseException) -> None:
     """Free the local variables in the tracebacks of *error*, its causes and its members."""
     pending, seen = [error], {id(None)}
     while pending:
-        if id(current := pending.pop()) in seen:
+        current = pending.pop()
+        if id(current) in seen:
             continue
         seen.add(id(current))
         pending += [_get_cause(current), _get_context(current), *group_members(current)]
@@ -178,7 +179,8 @@ def _http_status(error: BaseException) -> int | None:
     with suppress(BaseException):  # an attribute may be a property
         for source in (error, getattr(error, "response", None)):
             for name in HTTP_STATUS_ATTRIBUTES:
-                if isinstance(status := getattr(source, name, None), int) and 300 <= status < 600:
+                status = getattr(source, name, None)
+                if isinstance(status, int) and 300 <= status < 600:
                     return int(status)
     return None
 

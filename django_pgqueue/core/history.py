@@ -53,11 +53,13 @@ class HistoryEntry(NamedTuple):
             "queue_name": gettext("Moved from queue %(old)s to %(new)s."),
             "priority": gettext("Changed the priority from %(old)s to %(new)s."),
         }
-        return [
-            text % {"old": values[0], "new": values[1]}
-            for name, text in texts.items()
-            if isinstance(values := self.details.get(name), list) and len(values) == 2
-        ]
+        moves = []
+        for name, text in texts.items():
+            values = self.details.get(name)
+            if isinstance(values, list) and len(values) == 2:
+                old, new = values
+                moves.append(text % {"old": old, "new": new})
+        return moves
 
     @property
     def old_call(self) -> tuple[list[Any], dict[str, Any]] | None:

@@ -217,7 +217,8 @@ def problem(task: Any) -> str | None:
     """Return an error message if the keys and limits of *task* are invalid, otherwise ``None``."""
     try:
         for name in KEY_NAMES:
-            if not isinstance(key := getattr(task, name), CallKey):
+            key = getattr(task, name)
+            if not isinstance(key, CallKey):
                 validate_key(key, name)
         if task.rate_limit is not None:
             parse_rate(task.rate_limit)

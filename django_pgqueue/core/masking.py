@@ -81,7 +81,10 @@ class Masker:
         for leaf in leaves(value):
             if len(self._secrets) >= MAX_SCRUBBED_SECRETS:
                 break
-            if leaf is not None and not isinstance(leaf, bool) and len(text := str(leaf)) >= MIN_CHARS:
+            if leaf is None or isinstance(leaf, bool):
+                continue
+            text = str(leaf)
+            if len(text) >= MIN_CHARS:
                 self._secrets.add(text)
         return MASK
 

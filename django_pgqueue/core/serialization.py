@@ -152,7 +152,8 @@ def encode_value(
     if value is None:
         return None, None
     normalize = _Normalizer(typed, max_bytes)
-    text = _encode(value := normalize(value, name))
+    value = normalize(value, name)
+    text = _encode(value)
     if (size := len(text.encode())) > max_bytes:
         raise _too_large(f"{name} takes {size:,}", max_bytes)
     return text, _encode(typed_values.types_of(value)) if normalize.has_typed_values else None
@@ -334,7 +335,8 @@ class _Normalizer:
             return float(value)
         if self._typed and isinstance(value, typed_values.TYPES):
             self.has_typed_values = True
-            self._count(len(text := TypedString.of(value)), name)
+            text = TypedString.of(value)
+            self._count(len(text), name)
             return text
         if depth >= MAX_DEPTH:
             raise ValueError(f"{name} is nested more than {MAX_DEPTH} levels deep.")

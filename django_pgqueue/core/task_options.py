@@ -129,13 +129,15 @@ def parse(task: TaskWithOptions) -> dict[str, Any]:
         return name not in values and getattr(task, name) is not None
 
     for name in ("priority", "max_attempts", "max_running"):
-        if given(name) and isinstance(text := getattr(task, name), str):
-            values[name] = parse_integer(text, name, minimum=-100 if name == "priority" else 1)
+        if given(name) and isinstance(getattr(task, name), str):
+            values[name] = parse_integer(getattr(task, name), name, minimum=-100 if name == "priority" else 1)
     for name in keys.KEY_NAMES:
-        if isinstance(key := getattr(task, name), typed_values.TYPES):
+        key = getattr(task, name)
+        if isinstance(key, typed_values.TYPES):
             values[name] = keys.validate_key(key, name)
     for name in _BOOLEANS:
-        if isinstance(text := getattr(task, name), str):
+        text = getattr(task, name)
+        if isinstance(text, str):
             values[name] = parse_boolean(text, name)
     if isinstance(task.backoff, list):
         values["backoff"] = tuple(task.backoff)  # tasks are hashable
@@ -265,7 +267,8 @@ def _validate_function(task: TaskWithOptions) -> None:
 def _wrapped_function(function: Any) -> str | None:
     for cell in getattr(function, "__closure__", None) or ():
         with suppress(ValueError):  # an empty cell
-            if isfunction(inner := cell.cell_contents) and "<locals>" not in inner.__qualname__:
+            inner = cell.cell_contents
+            if isfunction(inner) and "<locals>" not in inner.__qualname__:
                 return inner.__qualname__
     return None
 

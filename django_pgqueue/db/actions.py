@@ -415,7 +415,8 @@ def superseded(jobs: Iterable[tuple[int, str, str, str | None]]) -> set[int]:
         by_key[task_path, job_key][job_id] = if_exists
     ids: set[int] = set()
     for (task_path, _), calls in by_key.items():
-        if len(calls) > 1 and (calls[last := max(calls)] or _declared_if_exists(task_path)) in REPLACING:
+        last = max(calls, default=0)
+        if len(calls) > 1 and (calls[last] or _declared_if_exists(task_path)) in REPLACING:
             ids |= calls.keys() - {last}
     return ids
 

@@ -88,6 +88,20 @@ class Connection(Protocol):
     def cursor(self) -> Any: ...
 
 
+class _WorkerConnection(Protocol):
+    """The methods of `connection.WatchedConnection` that send several statements in one round trip."""
+
+    def fetch(self, statement: str, parameters: Mapping[str, Any]) -> list[tuple]: ...
+
+    def change(self, statement: str, parameters: Mapping[str, Any]) -> int: ...
+
+    def defer(self, statement: str, parameters: Mapping[str, Any]) -> Callable[[], list[tuple]]: ...
+
+
+def _is_workers(connection: Connection) -> TypeGuard[_WorkerConnection]:
+    return hasattr(connection, "defer")  # Its class is in a module that imports this one.
+
+
 def _is_djangos(connection: Connection) -> TypeGuard[BaseDatabaseWrapper]:
     return hasattr(connection, "execute_wrappers")  # ``django.db.connection`` is a proxy, so isinstance() won't do
 
@@ -103,8 +117,8 @@ def require_postgresql(connection: Connection) -> None:
 
 def fetch(connection: Connection, sql: str, parameters: Mapping[str, Any]) -> list[tuple]:
     """Run *sql* and return its rows."""
-    if hasattr(connection, "defer"):  # a worker's connection
-        return connection.fetch(sql, parameters)  # type: ignore[attr-defined]
+    if _is_workers(connection):
+        return connection.fetch(sql, parameters)
     with _executed(connection, sql, parameters) as cursor:
         return cursor.fetchall()
 
@@ -115,7 +129,7 @@ def defer(connection: Connection, sql: str, parameters: Mapping[str, Any]) -> Ca
 
     A worker's connection sends both in one round trip, so the next statement may raise this one's error.
     """
-    if hasattr(connection, "defer"):
+    if _is_workers(connection):
         return connection.defer(sql, parameters)
     rows = fetch(connection, sql, parameters)
     return lambda: rows
@@ -123,8 +137,8 @@ def defer(connection: Connection, sql: str, parameters: Mapping[str, Any]) -> Ca
 
 def change(connection: Connection, sql: str, parameters: Mapping[str, Any]) -> int:
     """Run *sql* and return the number of affected rows."""
-    if hasattr(connection, "defer"):
-        return connection.change(sql, parameters)  # type: ignore[attr-defined]
+    if _is_workers(connection):
+        return connection.change(sql, parameters)
     with _executed(connection, sql, parameters) as cursor:
         return cursor.rowcount
 
@@ -202,7 +216,7 @@ def outermost_execute_wrapper(connection: BaseDatabaseWrapper, wrapper: Callable
             connection.execute_wrappers.remove(wrapper)
 
 
-def is_in_transaction(connection: Connection) -> bool:
+def is_session_in_transaction(connection: Connection) -> bool:
     """Return whether the last statement on *connection* ran in a transaction that is still open."""
     session: Any = getattr(connection, "connection", connection)  # unwrap Django's connection
     return session.pgconn.transaction_status != TransactionStatus.IDLE

@@ -448,7 +448,8 @@ def tenant_warning(alias: str) -> str:
 def disable_django_pools() -> None:
     """Close the pools of Django's ``pool`` option, and connect without them from now on in this process."""
     for alias, settings in connections.settings.items():
-        if settings["OPTIONS"].get("pool") and hasattr(wrapper := connections[alias], "close_pool"):
+        if settings["OPTIONS"].get("pool") and hasattr(connections[alias], "close_pool"):
+            wrapper: Any = connections[alias]
             wrapper.close()
             wrapper.close_pool()
             settings["OPTIONS"] = {name: value for name, value in settings["OPTIONS"].items() if name != "pool"}

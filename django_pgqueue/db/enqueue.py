@@ -22,7 +22,7 @@ from django_pgqueue.core.keys import NO_KEYS, Group, Keys
 from django_pgqueue.core.serialization import EncodedCall
 
 from . import expiry
-from .base import CHANNEL, Connection, execute, fetch, is_in_transaction
+from .base import CHANNEL, Connection, execute, fetch, is_session_in_transaction
 from .job_columns import ON_KEY_CONFLICT_SQL, OPTIONAL, REQUIRED, NewJob, new_row
 from .notifications import IS_WORKER_ASLEEP, NOTIFY, notify_queues_sql
 
@@ -300,7 +300,7 @@ def _prepare(job: NewJob, notify: Notify) -> tuple[Variant, dict[str, Any]]:
 
 def _replace(connection: Connection, variant: Variant, parameters: dict[str, Any]) -> list[tuple]:
     parameters = dict.fromkeys(OPTIONAL) | parameters
-    if not is_in_transaction(connection):
+    if not is_session_in_transaction(connection):
         return fetch(connection, replace_sql(variant), parameters)
     # An UPDATE that loses the race with a claim keeps the row locked, which would block the job's heartbeat.
     execute(connection, "SAVEPOINT pgqueue_replace")
@@ -403,7 +403,7 @@ def _holders(
     expired, unanswered = expiry.expire_holders(connection, overdue)
     gone = set(overdue) - unanswered
     holders = {row.job_key: Inserted(row.id, row.created_at, is_new=False) for row in rows if row.id not in gone}
-    if holders and is_in_transaction(connection):
+    if holders and is_session_in_transaction(connection):
         fetch(connection, POSTPONE_SQL, {"ids": [holder.id for holder in holders.values()], "notify": notify})
     return holders, {row.job_key for row in rows if row.id in expired}
 

@@ -1,6 +1,6 @@
 """Find out whether the caller's own transaction keeps it from seeing a job finish."""
 
-from .base import Connection, fetch, is_in_transaction
+from .base import Connection, fetch, is_session_in_transaction
 
 # A visible row whose transaction is still in progress was written by the caller's, or by one of its savepoints.
 # pg_xact_status() takes 64-bit ids, so xmin is rebuilt from its distance to the transaction's own id.
@@ -22,7 +22,7 @@ def why_waiting_is_endless(connection: Connection, job_id: int, *, is_kept: bool
 
     *is_kept* means that an enqueue found the job by its key, which locks it.
     """
-    if not is_in_transaction(connection):
+    if not is_session_in_transaction(connection):
         return None
     [(has_snapshot, has_written, is_own_write)] = fetch(connection, OWN_WRITE_SQL, {"id": job_id})
     if is_own_write or (is_kept and has_written):

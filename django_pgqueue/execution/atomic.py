@@ -21,7 +21,7 @@ from django.db import connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from django_pgqueue.core.outcomes import Claim, Succeeded
-from django_pgqueue.db.base import is_in_transaction, require_postgresql, run_unwrapped
+from django_pgqueue.db.base import is_session_in_transaction, require_postgresql, run_unwrapped
 from django_pgqueue.db.fence import FENCE_OF_ONE, fences
 from django_pgqueue.db.finalize import success_statement
 from django_pgqueue.exceptions import ClaimLost, TransactionEnded
@@ -113,7 +113,7 @@ def _start(connection: BaseDatabaseWrapper, claim: Claim) -> _Start:
 
 
 def _finalize(connection: BaseDatabaseWrapper, outcome: Succeeded, start: _Start) -> None:
-    if not is_in_transaction(connection):  # the update might commit by itself
+    if not is_session_in_transaction(connection):  # the update might commit by itself
         raise TransactionEnded(ENDED_TEXT)
     connection.validate_no_broken_transaction()
     sql, parameters = success_statement([outcome])

@@ -183,7 +183,8 @@ def run_steps(remaining: Steps) -> FinishedAttempt:
     """Run an attempt to its end in the calling thread."""
     try:
         while True:
-            if type(step := next(remaining)) is RunningAttempt:
+            step = next(remaining)
+            if type(step) is RunningAttempt:
                 step.call()
     except StopIteration as end:
         return end.value
@@ -330,7 +331,8 @@ class RunningAttempt:
 
         def call() -> Succeeded:
             nonlocal returned
-            return self._succeed(returned := self._call_task(context))
+            returned = self._call_task(context)
+            return self._succeed(returned)
 
         def transact() -> Any:
             token = current.set(NO_ATTEMPT)  # on_commit() callbacks run when the claim has ended

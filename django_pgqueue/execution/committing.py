@@ -13,7 +13,7 @@ from django_pgqueue.db.base import (
     ERRORS,
     IN_TEST,
     fetch,
-    is_in_transaction,
+    is_session_in_transaction,
     require_postgresql,
     run_unwrapped,
 )
@@ -87,7 +87,7 @@ def _free_connection(connection: BaseDatabaseWrapper, *, reconnect: bool = False
 
 
 def _is_free(connection: BaseDatabaseWrapper) -> bool:
-    return not connection.in_atomic_block and connection.get_autocommit() and not is_in_transaction(connection)
+    return not connection.in_atomic_block and connection.get_autocommit() and not is_session_in_transaction(connection)
 
 
 def _second_connection(connection: BaseDatabaseWrapper) -> BaseDatabaseWrapper:

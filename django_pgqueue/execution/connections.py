@@ -109,7 +109,7 @@ def close_connections() -> None:
     connections.close_all()
 
 
-def is_in_transaction() -> bool:
+def has_any_transaction() -> bool:
     """Return whether any connection of the calling thread is in a transaction."""
     return any(
         wrapper.in_atomic_block

@@ -55,6 +55,11 @@ class CurrentAttempt:
         call_and_finalize
     )
 
+    @property
+    def is_from_source(self) -> bool:
+        """Whether the task belongs to a task source, such as Celery. Its path is then ``source:name``."""
+        return ":" in (self.task_path or "")
+
 
 NO_ATTEMPT = CurrentAttempt()
 

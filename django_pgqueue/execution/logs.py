@@ -38,7 +38,7 @@ class CapturedLog:
 
     @contextmanager
     def capturing(self) -> Iterator[None]:
-        _install()
+        patch_call_handlers()
         token = _active.set(self)
         try:
             yield
@@ -68,7 +68,7 @@ def _clip(line: str) -> str:
     return line if len(line) <= MAX_LOG_LINE_CHARS else f"{line[: MAX_LOG_LINE_CHARS - 1]}…"
 
 
-def _install() -> None:
+def patch_call_handlers() -> None:
     """Wrap ``Logger.callHandlers()``, unless that has been done."""
     global _is_installed
     with _install_lock:  # slots start concurrently

@@ -88,7 +88,8 @@ async def awrap(paths: tuple[str, ...], context: "Context", call: Callable[[], A
     for middleware in reversed(load(paths)):
         if callable(middleware):
             run = partial(middleware.__acall__, context, run)
-    if iscoroutine(returned := await run()):
+    returned = await run()
+    if iscoroutine(returned):
         returned.close()
         raise ImproperlyConfigured("A middleware's __acall__() must return `await run()`, not `run()`.")
     return returned

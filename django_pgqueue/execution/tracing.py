@@ -81,7 +81,8 @@ def _serialize_context() -> str | None:
         from opentelemetry import propagate  # raises if OTEL_PROPAGATORS is invalid
 
         propagate.inject(carrier)
-    if len(context := json.dumps(carrier)) > MAX_CONTEXT_CHARS:
+    context = json.dumps(carrier)
+    if len(context) > MAX_CONTEXT_CHARS:
         context = json.dumps({name: value for name, value in carrier.items() if name == "traceparent"})
     return context if carrier else None
 

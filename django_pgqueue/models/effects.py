@@ -126,7 +126,8 @@ def is_answerable(effect: Any, *, happened: bool = True) -> bool:
 
 def record_outcome(effect: Effect, seen: str, *, happened: bool, result: Any = None) -> bool:
     """Record an operator's answer and unhold the effect's jobs, unless it no longer has the token *seen*."""
-    with transaction.atomic(using=(alias := database_of(effect))):
+    alias = database_of(effect)
+    with transaction.atomic(using=alias):
         if happened:
             return effects.answer_happened(connections[alias], effect.key, seen, result)
         return effects.not_happened(connections[alias], effect.key, seen)

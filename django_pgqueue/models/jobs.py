@@ -372,7 +372,8 @@ class Job(models.Model):
         The copy has the same arguments, options, keys, metadata and dependencies, but is due now and doesn't expire.
         Raises like `requeue`.
         """
-        jobs = type(self).objects.using(alias := database_of(self))
+        alias = database_of(self)
+        jobs = type(self).objects.using(alias)
         with transaction.atomic(using=alias):  # keeps the row locked, so that the last entry is this one
             if not self._change(actions.RUN_AGAIN, by):
                 return None

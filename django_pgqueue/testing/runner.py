@@ -22,7 +22,7 @@ from django_pgqueue.db.limits import offers
 from django_pgqueue.db.limits.admission import expire_waits
 from django_pgqueue.db.scan import waiting_queues
 from django_pgqueue.execution import attempt
-from django_pgqueue.execution.connections import is_in_transaction, reset_connections
+from django_pgqueue.execution.connections import has_any_transaction, reset_connections
 from django_pgqueue.execution.current import test_writes
 from django_pgqueue.execution.foreground import InlineExecutor
 from django_pgqueue.execution.progress import ProgressWriter
@@ -131,7 +131,7 @@ class Runner:
             with emulate_autocommit() as emulators:
                 executor = _TestExecutor(database, job.claim, emulators, progress, self.isolate)
                 attempted = attempt.run(job, self.backend.settings.backoff, earlier, executor)
-            if not emulators and is_in_transaction():  # the test has no transaction, so the task left one open
+            if not emulators and has_any_transaction():  # the test has no transaction, so the task left one open
                 reset_connections()
         finally:
             test_writes.reset(token)

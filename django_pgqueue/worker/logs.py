@@ -82,7 +82,8 @@ def _escape(record: logging.LogRecord) -> None:
         else:
             record.msg, record.args = escape_lines(message), ()
     for name in ("task_path", "queue_name"):
-        if isinstance(value := getattr(record, name, None), str):
+        value = getattr(record, name, None)
+        if isinstance(value, str):
             setattr(record, name, escape_line(value))
     if record.exc_info:
         text = logging.Formatter().formatException(record.exc_info)

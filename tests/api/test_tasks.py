@@ -313,7 +313,7 @@ def test_dummy_backend_stores_our_tasks():
 
 
 def test_another_packages_backend_gets_neither_many_calls_nor_typed_values(monkeypatch):
-    monkeypatch.setattr("django_pgqueue.core.django_backends.is_in_memory", lambda backend: False)
+    monkeypatch.setattr("django_pgqueue.core.other_backends.is_in_memory", lambda backend: False)
     other = tasks.add.using(backend="dummy")
 
     with pytest.raises(NotImplementedError, match="Backend cannot enqueue many"):

@@ -58,7 +58,8 @@ class Options:
                 f"not {names!r:.80}."
             )
         for name, value in values.items():
-            if not isinstance(value, kind := type(getattr(cls, name))):
+            kind = type(getattr(cls, name))
+            if not isinstance(value, kind):
                 raise ImproperlyConfigured(
                     f"broker_transport_options[{name!r}] must be a {kind.__name__}, not {value!r:.80}."
                 )

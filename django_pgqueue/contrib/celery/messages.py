@@ -230,13 +230,15 @@ def _with_typed_values(value: Any) -> Any:
 
 def _exact_float(text: str) -> float:
     """Refuse a number that would be written differently, such as a decimal from the project's own encoder."""
-    if repr(number := float(text)) != text:
+    number = float(text)
+    if repr(number) != text:
         raise ValueError(text)
     return number
 
 
 def _exact_dict(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    if len(mapping := dict(pairs)) < len(pairs):
+    mapping = dict(pairs)
+    if len(mapping) < len(pairs):
         raise ValueError("A key is repeated.")
     return mapping
 

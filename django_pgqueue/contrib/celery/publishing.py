@@ -33,7 +33,8 @@ _interception: ContextVar[Interception | None] = ContextVar("django_pgqueue_cele
 @contextmanager
 def intercept(applies_to: Callable[[Message], bool]) -> Iterator[Interception]:
     """Collect the messages published in this block that *applies_to* accepts, instead of enqueuing them."""
-    token = _interception.set(interception := Interception(applies_to, [], {}))
+    interception = Interception(applies_to, [], {})
+    token = _interception.set(interception)
     try:
         yield interception
     finally:

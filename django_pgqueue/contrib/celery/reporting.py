@@ -123,7 +123,8 @@ _HANDLE = logging.Handler.handle.__code__
 
 def _is_about_report(record: logging.LogRecord, options: Options) -> bool:
     """Whether the worker logs *record* about a marked job, which it does outside the attempt."""
-    if record.name != logger.name or not isinstance(job_id := getattr(record, "job_id", None), int):
+    job_id = getattr(record, "job_id", None)
+    if record.name != logger.name or not isinstance(job_id, int):
         return False
     backend = options.task_backend
     try:

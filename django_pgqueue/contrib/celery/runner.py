@@ -92,7 +92,8 @@ class Attempt:
             return self._renew(message)
         has_retried = jobs.OWNER in self.context.metadata and message.headers.get("retries")
         if self.is_first and (self.is_redelivered or has_retried):  # requeued
-            self._store(message := message.with_headers(retries=0, expires=None))
+            message = message.with_headers(retries=0, expires=None)
+            self._store(message)
         return message
 
     def _is_copy(self) -> bool:
@@ -117,7 +118,8 @@ class Attempt:
         Return ``None`` if a custom ``apply_async()`` sent nothing, or sent something else.
         """
         call, options = beat.call_of_tick(self.task.app, args, kwargs, self.context.metadata)
-        celery_id = options.setdefault("task_id", new_id := celery.uuid())
+        new_id = celery.uuid()
+        celery_id = options.setdefault("task_id", new_id)
         with (
             self.task.app.connection_for_write("pgqueue://") as connection,
             publishing.intercept(lambda message: message.id == celery_id) as sent,
@@ -132,7 +134,8 @@ class Attempt:
                 raise Cancel(f"apply_async() refused the call: {error!r}") from error
         if not sent.held:
             return None
-        self._store(message := sent.held[0], timeout=message.time_limit)
+        message = sent.held[0]
+        self._store(message, timeout=message.time_limit)
         if celery_id == new_id:  # no other job can have this key; a schedule that must not overlap has set its own
             self._own_row().filter(job_key=None).update(job_key=celery_id)
         if delay := _seconds_until(message.eta):

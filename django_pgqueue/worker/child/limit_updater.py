@@ -76,7 +76,8 @@ class LimitUpdater:
             self._warned_paths.add(job.task_path)
             logger.warning(MISSING_KEY_TEXT, job.id, job.task_path, group.kind)
         if clock.now() - self._newer_checked_at > NEWER_WORKERS_SECONDS or self._is_authoritative(job):
-            self._requests.put((job, is_done := threading.Event()))
+            is_done = threading.Event()
+            self._requests.put((job, is_done))
             self._start()
             is_done.wait(UPDATE_WAIT_SECONDS)
         return self._is_authoritative(job)
@@ -130,7 +131,8 @@ class LimitUpdater:
             count = 0
             for start in range(0, len(ids), BATCH_SIZE):
                 count += self._update(session, ids[start : start + BATCH_SIZE])
-                outdated += self._serve_requests(session) if not self._requests.empty() else ()
+                if not self._requests.empty():
+                    outdated += self._serve_requests(session)
             self._may_search_at[kind] = clock.now() + SEARCH_PAUSE_FACTOR * search_seconds
             if count:
                 logger.info("Applied the current limits of %s to its backlog of %d job(s).", job.task_path, count)

@@ -67,7 +67,7 @@ class Claimer:
         self,
         config: WorkerConfig,
         poll_pauses_at: Callable[[float], None] = lambda at: None,
-        is_follower: Callable[[], bool] = bool,
+        is_follower: Callable[[], bool] = lambda: False,
     ) -> None:
         self.next_at = 0.0  # monotonic, like all times here
         self.idle_since = 0.0  # the start of the last scan that found no job; zero after a full claim

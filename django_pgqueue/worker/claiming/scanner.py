@@ -64,7 +64,9 @@ class Scanner:
     *processes* is the number of children in the worker. *excluded_ids* returns the ids of jobs to ignore.
     """
 
-    def __init__(self, queues: Queues, processes: int = 1, excluded_ids: Callable[[], Collection[int]] = tuple) -> None:
+    def __init__(
+        self, queues: Queues, processes: int = 1, excluded_ids: Callable[[], Collection[int]] = lambda: ()
+    ) -> None:
         self.cursors = Cursors(processes)
         self.admission_checker = AdmissionChecker(self.cursors.clock, queues)
         self.throttle = ScanThrottle(processes)

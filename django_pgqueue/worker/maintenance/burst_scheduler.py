@@ -78,13 +78,17 @@ class BurstScheduler(Scheduler):
     def _ticks(self, connection: Connection, due: list[Due]) -> list[Tick]:
         own_ids = [each.id for each in due if self._planned.get(each.id) == each.next_at]
         active = schedules.with_active_jobs(connection, [each.id for each in due if not each.overlaps], own_ids)
-        (self._left if self._are_children_idle() else self._unfinished).update(active)
+        if self._are_children_idle():
+            self._left.update(active)
+        else:
+            self._unfinished.update(active)
         ticks = []
         until = self._until
         for each in due:
             # Another run may have just taken the tick.
             if until is not None and each.next_at <= until and each.id not in active:
-                ticks.append(tick := tick_of(each._replace(now=until), self._config.interval))
+                tick = tick_of(each._replace(now=until), self._config.interval)
+                ticks.append(tick)
                 self._planned[each.id] = tick.following
                 if tick.makes_job and not each.overlaps and tick.following is not None and tick.following <= until:
                     self._unfinished.add(each.id)

@@ -77,7 +77,8 @@ class Driver:
         """Start an attempt whose task is awaitable. Call this in the loop, after `wait_for_loop`."""
         if not self._event_loop.end_wait(self):
             return
-        if isinstance(step := self._next_step(), FinishedAttempt):
+        step = self._next_step()
+        if isinstance(step, FinishedAttempt):
             self._event_loop.call_soon(self._on_end, step)  # Not directly, because that starts the next attempt.
         else:
             self._take_in_loop(step)
@@ -87,7 +88,9 @@ class Driver:
             self._calls.add_step(self._continue_in_thread)
             if self._calls.shares_threads:  # asyncio passes a cancellation on to the call in the next iteration.
                 self._event_loop.loop().call_soon(self._calls.stop_waiting)
-        elif isinstance(step := self._next_step(), FinishedAttempt):
+            return
+        step = self._next_step()
+        if isinstance(step, FinishedAttempt):
             self._on_end(step)
         else:
             self._take_in_loop(step)

@@ -305,5 +305,6 @@ def _suspend_timeout() -> ExitStack:
 
 
 def _warn_once(reason: str) -> None:
-    if _warned.setdefault(reason, first := object()) is first:
+    marker = object()
+    if _warned.setdefault(reason, marker) is marker:  # Atomic, so only one thread warns.
         logger.warning("A task keeps its thread in spite of share_threads, because %s.", reason)

@@ -29,7 +29,8 @@ def releasing_lock(exception_class: type[BaseException]) -> type[BaseException]:
     class Delivery(BaseException):
         def __new__(cls) -> Any:
             with suppress(Exception):
-                if isinstance(manager := _just_entered(sys._getframe(1)), _LOCK_CLASSES):
+                manager = _just_entered(sys._getframe(1))
+                if isinstance(manager, _LOCK_CLASSES):
                     manager.release()
             return exception_class()
 
