@@ -1,0 +1,1 @@
+"""Optional apps that use only the public API. Start with `celery`."""

@@ -166,7 +166,11 @@ class ErrorRecord:
 
 
 class Succeeded(NamedTuple):  # the most common outcome; a tuple is faster to create than a frozen dataclass
-    """The task returned. *result* is JSON, or ``None`` if the task returned ``None``; so are its *types*."""
+    """
+    The task returned. *result* is JSON, or ``None`` if the task returned ``None``.
+
+    *types* is JSON that says which strings in the result are dates, UUIDs or decimals, or ``None`` if none is.
+    """
 
     claim: Claim
     result: str | None = None
@@ -229,8 +233,8 @@ class Released:
     The job returns to the queue, and the attempt does not count.
 
     *started* means that the task was interrupted while it ran. Interruptions are recorded, and after too many of them
-    the attempt counts. *was_called* means that the task raised `Unavailable`. A non-empty *reason* becomes the job's
-    last error.
+    the attempt counts. *was_called* means that the task raised `Unavailable`; it is false for an interrupted task. A
+    non-empty *reason* becomes the job's last error.
     """
 
     claim: Claim

@@ -10,5 +10,15 @@ names are unqualified, so ``search_path`` selects the schema. Two rules apply th
 Each statement is written for one index. A condition such as ``status COLLATE "C" = 'running'`` selects the same rows as
 it would without the collation, but no longer matches a partial index. That keeps the planner on the intended one.
 
+Read the modules of a job's path first.
+
+- A job's path: `enqueue`, `job_columns`, `notifications`, `scan`, `claim`, `leases`, `running`, `fence`, `finalize`,
+  `attempts`, `pruning`.
+- Features: `limits`, `deferred_calls`, `dependencies`, `expiry`, `schedules`, `declarations`, `effects`, `quotas`,
+  `consumed_messages`, `result_wait`.
+- Operators: `actions`, `edits`, `paused_queues`, `workers`, `stacks`, `health`, `diagnostics`, `locks`, `statistics`.
+- Connections: `base`, `connection`, `pipeline`, `batches`, `reconnect`, `capacity`.
+- The schema: `schema`, `schema_locks`, `indexes`.
+
 To try a statement in psql, print it with its values: ``psycopg.ClientCursor(connection).mogrify(CLAIM_SQL, {...})``.
 """

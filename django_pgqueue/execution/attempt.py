@@ -267,7 +267,7 @@ class RunningAttempt:
     _updated: dict[str, Any] | None = None  # the columns that the task has changed
     _returned: Any = _NOT_CALLED
     _error: BaseException | None = None
-    _committed: Succeeded | None = None  # by an atomic task
+    _committed: Succeeded | None = None  # The outcome that an atomic task has committed.
     _quotas: QuotaUse = field(default_factory=QuotaUse)
 
     @property

@@ -30,12 +30,16 @@ logger = logging.getLogger("django_pgqueue")
 
 WAIT_SECONDS = 60.0
 POLL_SECONDS = 0.5  # A thread cannot be interrupted while it is blocked on a lock.
-MAX_POLLING = 16  # Further tasks sleep until they are woken. Hundreds that poll would starve those with a connection.
+# If more tasks than this are waiting, they sleep until they are woken. Hundreds that poll would starve the tasks that
+# have a connection.
+MAX_POLLING = 16
 FULL_SECONDS = 2.0  # The delay before a full server is tried again.
 CONNECT_SECONDS = 1.0  # A connection that takes longer than this to open stops delaying the others.
 SPARE_SHARE = 8  # A child opens at most 1/8 of the spare connections at once, leaving room for other children.
 RESERVE = 3  # Extra connections for the one attempt that may exceed the limit.
-STALL_SECONDS = 2.0  # If it releases none of them for this long, it gets another: it may be waiting for itself.
+# If that attempt releases none of its extra connections for this long, it gets another: one of its threads may be
+# waiting for another.
+STALL_SECONDS = 2.0
 WARNING_SECONDS = 60.0
 
 
@@ -227,7 +231,7 @@ class ConnectionLimit:
         permit.wake.acquire(blocking=False)
         permits.append(permit)
         server.waiting[permit] = None
-        if permit.is_retry:  # It keeps its position.
+        if permit.is_retry:  # A permit that asks again, after the server was full, keeps its position.
             server.waiting = dict.fromkeys(sorted(server.waiting, key=attrgetter("asked_at")))
         permit.is_retry = True
         if len(permits) > 1:

@@ -113,7 +113,8 @@ class ForegroundRun:
     @contextmanager
     def _transaction(self) -> Iterator[Any]:
         connection = connections[self._database]
-        is_in_test = connection.in_atomic_block  # whose transaction has begun, and keeps its level
+        # A test's transaction has already begun, so its isolation level can't be changed.
+        is_in_test = connection.in_atomic_block
         with transaction.atomic(using=self._database, durable=True):
             if not is_in_test:
                 execute(connection, "SET TRANSACTION ISOLATION LEVEL READ COMMITTED")  # as admission requires

@@ -20,7 +20,7 @@ from psycopg.pq import PGconn
 
 from .query_cancel import cancel_statement
 
-BUSY_SECONDS = 0.5  # Closing a cursor takes one round trip.
+BUSY_SECONDS = 0.5  # How long to wait for another thread's use of a connection. Closing a cursor takes one round trip.
 
 _NOT_CONNECTED = PGconn.connect_start(b"=")  # libpq rejects these parameters without contacting a server.
 _NOT_CONNECTED.finish()

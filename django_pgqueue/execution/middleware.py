@@ -108,7 +108,7 @@ def only_synchronous(paths: tuple[str, ...]) -> tuple[str, ...]:
     """Return the names of the middleware at *paths* that wrap attempts and have no async form."""
     try:
         wrappers = [each for each in load(paths) if callable(each)]
-    except ImproperlyConfigured:  # `wrap` fails the attempt
+    except ImproperlyConfigured:  # Treat them as synchronous, so that `wrap` raises the error and fails the attempt.
         return paths
     kinds = [each if isfunction(each) else type(each) for each in wrappers if not _has_async_form(each)]
     return tuple(f"{kind.__module__}.{kind.__qualname__}" for kind in kinds)

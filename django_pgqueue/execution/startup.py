@@ -54,10 +54,10 @@ def prepare_thread() -> list[tuple[Any, str, Any]]:
     """
     Set the calling thread up to run project code. Its jobs share cache clients, as a web thread's requests do.
 
-    Return each new client after its handler and alias.
+    Return a ``(handler, alias, client)`` tuple for each new client.
     """
     clients = []
-    own = copy_context()  # such as the scope that Sentry gives each thread
+    own = copy_context()  # Keep the thread's own variables, such as the scope that Sentry gives each thread.
     restore()
     sync._restore_context(own)
     for handler in HANDLERS:

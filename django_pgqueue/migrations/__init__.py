@@ -1,0 +1,1 @@
+"""The app's migrations. Read `_operations` and docs/internals/releasing.md before adding one."""

@@ -25,7 +25,8 @@ logger = logging.getLogger("django_pgqueue")
 
 FIRST_PAUSE_SECONDS = 10.0
 LONGEST_PAUSE_SECONDS = 600.0
-FORGET_SECONDS = 3_600.0  # after the retry was due; by then another worker has written the job, or it is deleted
+# A job is forgotten this long after its retry was due. By then another worker has written or deleted it.
+FORGET_SECONDS = 3_600.0
 MAX_LISTED_JOBS = 20  # per log line, and in the worker's row
 
 Job = TypeVar("Job", Running, ExpiredJob)

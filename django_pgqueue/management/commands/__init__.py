@@ -1,0 +1,1 @@
+"""Management commands, which parse arguments and call lower layers. Start with `runworker`."""

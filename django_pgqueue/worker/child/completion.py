@@ -211,10 +211,10 @@ class CompletionHandler:
         if kind in (Snoozed, Held, Released):
             return
         counts = self.stats_sender.stats.of(queue_name, task_path)
-        if kind is Expired:  # it neither waited to start nor ran
+        if kind is Expired:  # An expired job never started, so it has no waiting time or duration.
             counts.expired += len(attempts)
             return
-        if kind is Cancelled:  # no part of the failure rate, nor of the durations of finished attempts
+        if kind is Cancelled:  # Cancelled attempts count toward neither the failure rate nor the durations.
             counts.cancelled += len(attempts)
             return
         if kind is Succeeded:

@@ -26,13 +26,13 @@ class DirectListener:
     """
 
     def __init__(self, config: WorkerConfig, session: Session, claim_table: ClaimTable) -> None:
-        self.is_notified = False  # since the last `receive`
+        self.is_notified = False  # Whether a notification has arrived since the last `receive`.
         self._is_only_child = config.processes == 1
         self._queues = config.queues
         self._session = session
         self._claim_table = claim_table
         self._listening: WatchedConnection | None = None
-        self._encoding = "utf-8"  # of that connection
+        self._encoding = "utf-8"  # Of the listening connection.
 
     def listen_if_leader(self) -> None:
         """Start or stop listening, as the claim table requires. Call this before a scan. Raises database errors."""

@@ -110,7 +110,8 @@ class InFlightJobs:
     def _oldest(self, claim: Claim) -> InFlightJob | None:
         """Return the job of *claim*, which has no token. If two share its id and version, the older one is lost."""
         matches = []
-        while (job := self._jobs.pop(claim, None)) is not None:  # a lookup would find either
+        # A claim without a token equals both jobs' keys, so take out all matches and put them back.
+        while (job := self._jobs.pop(claim, None)) is not None:
             matches.append(job)
         self._jobs.update((job.claim, job) for job in matches)
         return min(matches, key=attrgetter("lease_expires_at"), default=None)

@@ -90,9 +90,10 @@ class Child:
         self._on_connect = on_connect
         self._requests: deque[Callable[[], object]] = deque()
         self._stop_by = inf  # monotonic; the end of the grace period
-        self._has_interrupted = False  # the tasks that outlasted the grace period
+        self._has_interrupted = False  # Whether the tasks that outlasted the grace period have been interrupted.
         self._is_suspect = False
-        self._drain_requested_at = 0.0  # as the supervisor published it; zero unless the worker is drained
+        # The supervisor's vital of the same name, as last seen. It is zero unless the worker is drained.
+        self._drain_requested_at = 0.0
         self._recycling = RecyclingPolicy(config) if config.max_jobs or config.max_memory else None
         self._deadlock = DeadlockDetector(config.grace)
         self._session = session = Session(config.database, application_name, on_connect=self._connected)
@@ -239,7 +240,7 @@ class Child:
         if requested_at:
             self._claim_table.set_vitals(drain_confirmed_for=requested_at)
         else:
-            self.loop.claimer.failed()  # what it knew about the queues is out of date
+            self.loop.claimer.failed()  # After a drain, what the claimer knew about the queues is out of date.
 
     def _refresh_pauses_at(self, at: float) -> None:
         self.loop.call_at(at, self._refresh_pauses)
@@ -257,7 +258,7 @@ class Child:
             self.loop.may_claim_at = clock.now() + SUPERVISOR_REPLY_SECONDS
             self.loop.release_unstarted()
             self.loop.status.send(protocol.SUSPECT)
-            if self._slots.uses_main_thread:  # its slot has stopped
+            if self._slots.uses_main_thread:  # The main thread can't be replaced, so this child can run no more jobs.
                 self.loop.is_retiring = True
 
     def _ask_for_replacement(self) -> None:
@@ -295,7 +296,9 @@ class Child:
 
     def _is_burst_over(self) -> bool:
         claimer = self.loop.claimer
-        is_updating = self._limits.is_busy or bool(self._requests)  # in this order: an update ends with a request
+        # Read `is_busy` first. The updater queues a request just before it finishes, so the other order could miss
+        # both.
+        is_updating = self._limits.is_busy or bool(self._requests)
         # The supervisor's maintenance may still make jobs due.
         is_idle = claimer.has_no_due_jobs and claimer.idle_since >= self._claim_table.vital("maintained_at")
         return self.loop.is_drained or (is_idle and not is_updating)
@@ -316,7 +319,7 @@ class Child:
 
     def _warn_of_repeated_interruptions(self) -> None:
         for job in self._slots.running():
-            if job.row.releases > 1:  # one may have been a deploy, or a prefetch
+            if job.row.releases > 1:  # A single earlier release may have been due to a deploy or to prefetching.
                 logger.warning(
                     "Job %s (%s) is interrupted again, and may never finish within --max-time and --grace. Raise "
                     "them, or have the task save its progress.",

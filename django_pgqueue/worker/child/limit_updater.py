@@ -147,7 +147,9 @@ class LimitUpdater:
             self._newer = [*map(Queues.of, updates.newer_workers(connection, self._config.backend, self._name))]
         self._newer_checked_at = clock.now()
         if jobs := [job for job, _ in requests if self._is_authoritative(job)]:
-            with session.single() as connection:  # all at once, or a later job could overtake in a new order key
+            # Update the running jobs together. If they gain an order key, a later job could otherwise overtake an
+            # earlier one.
+            with session.single() as connection:
                 ids = updates.running(connection, jobs)
             self._update(session, ids)
         for _, is_done in requests:

@@ -24,7 +24,11 @@ logger = logging.getLogger("django_pgqueue")
 
 
 class LoginCheck:
-    """A login to *database* *is_refused* from a task's failure until one works. *call_at* is the control loop's."""
+    """
+    *is_refused* is true from a task's failure to log in to *database* until a login works again.
+
+    *call_at* is `ControlLoop.call_at`, which schedules those tries.
+    """
 
     def __init__(self, database: str, call_at: Callable[[float, Callable[[], None]], None]) -> None:
         self.is_refused = False

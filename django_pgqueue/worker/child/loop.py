@@ -68,7 +68,8 @@ class ControlLoop:
     is_retiring: bool = False
     may_claim_at: float = 0.0
     _retry_at: float = 0.0  # when to use the database again after a failure
-    _calls: dict[Callable[[], None], float] = field(default_factory=dict)  # when each is due
+    # The functions passed to `call_at`, with their times.
+    _calls: dict[Callable[[], None], float] = field(default_factory=dict)
     _is_asleep: bool = False  # a finishing job must wake the loop
     _is_batching: bool = False  # the loop is sleeping to collect more outcomes
 
@@ -100,7 +101,7 @@ class ControlLoop:
         """Write the buffered outcomes, claim jobs and start them, unless all that can wait."""
         now = clock.now()
         has_checks = now >= self.claimer.admission_checker.next_at and not self.is_stopping
-        if has_checks:  # they need no free slot, because they may admit an urgent job
+        if has_checks:  # Admission checks run even without a free slot, because they may admit an urgent job.
             self.claimer.wake()
         wanted = self._wanted(now)
         if not wanted and not has_checks:
@@ -121,7 +122,7 @@ class ControlLoop:
         self._report_database_ok(clock.now())
 
     def _report_database_ok(self, now: float) -> None:
-        if not self.login.is_refused:  # otherwise the health check must fail
+        if not self.login.is_refused:  # A refused login must fail the health check, which reads this time.
             self.claim_table.set_vitals(database_ok_at=now)
 
     def _start(self, result: TransactionResult) -> None:

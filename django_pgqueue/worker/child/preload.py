@@ -25,7 +25,7 @@ from django_pgqueue.worker.launch import Handover
 
 from .project import discard_connections, set_up_project
 
-MAX_DESCRIPTORS = 32  # in one request
+MAX_DESCRIPTORS = 32  # The most file descriptors that a request to fork can pass.
 
 # The allocator of PyArrow and Polars works without its background threads.
 HARMLESS_THREADS = {"jemalloc_bg_thd"}
@@ -34,7 +34,8 @@ PF_EXITING = 0x4  # in a thread's flags; a joined thread stays listed for a mome
 
 def serve_forks(handover: Handover | None = None) -> None:
     """Run the server. Return only in a forked child, whose standard input is then its pipe from the supervisor."""
-    prctl(PR_SET_PDEATHSIG, signal.SIGKILL)  # even during an import that hangs; forks don't inherit this
+    # Exit with the supervisor, even during an import that hangs. Forks don't inherit this.
+    prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
     signal.signal(signal.SIGINT, lambda number, frame: None)  # the supervisor decides how to react to Ctrl-C
     with _take_over_stdin() as channel:
         with channel.makefile() as lines:
@@ -78,7 +79,7 @@ def _take_over_stdin() -> socket.socket:
 def _preload() -> None:
     import_task_modules()
     discard_connections()
-    for stream in (sys.stdout, sys.stderr):  # or each child would repeat what is buffered
+    for stream in (sys.stdout, sys.stderr):  # Flush them, or each child would repeat the buffered output.
         with suppress(AttributeError, OSError, ValueError):
             stream.flush()
     # A collection writes to every object that it examines, which would copy the shared pages.

@@ -64,7 +64,7 @@ class ScheduleSync(RestartingThread):
     def work(self) -> None:
         with startup.continued():
             is_complete = import_task_modules()
-        try:  # before any job runs, since a job may import a dormant module
+        try:  # Read them before any job runs, because a job may import a module that declares further schedules.
             definitions = definitions_of(self._config.backend)
             for name, hint in dormant_schedule_modules(are_imported=True).items() if is_complete else ():
                 logger.warning(
@@ -89,7 +89,7 @@ class ScheduleSync(RestartingThread):
             finally:
                 session.close()
             if not self._is_stopping:
-                # Without its declaration, a worker's schedules would stop silently. Without schedules, nothing can.
+                # If the declaration were lost, the schedules would stop silently, so repeat it unless there are none.
                 self._is_due.wait(None if has_declared and not definitions else REPEAT_SECONDS)
             if self._is_stopping:
                 return

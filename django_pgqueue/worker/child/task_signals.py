@@ -76,7 +76,11 @@ def _report(
     done: Iterator[int],
     report: Callable[[FinishedAttempt, Outcome], None],
 ) -> None:
-    """Error trackers read a failed task's local variables in either report, so the second one frees them."""
+    """
+    Make one of an attempt's two reports, the log record or the signal. *done* counts those that have been made.
+
+    Error trackers read a failed task's local variables in either, so only the second frees them.
+    """
     try:
         report(attempted, written)
     finally:

@@ -90,7 +90,7 @@ class LoopTransaction:
     def _run(self, wanted: int, in_flight: Collection[Claim]) -> TransactionResult:
         outcome_buffer, claimer, names = self._outcome_buffer, self._claimer, self._names
         has_outcomes = bool(outcome_buffer.ready)
-        # Not in every transaction, because this sends all claims in flight.
+        # Releasing unconfirmed claims sends all claims in flight to the server, so not every transaction does it.
         releases_unconfirmed = names.has_old and (clock.now() >= names.release_at or not in_flight)
         admission_checker = claimer.admission_checker
         checks_admission = admission_checker.is_due(wanted)
@@ -147,7 +147,8 @@ class LoopTransaction:
         if checks_admission:
             admission_checker.done()
             if finalize_result.lost:
-                claimer.request_admission_check()  # their capacity may have been freed after the checks
+                # The lost claims may have freed capacity in their groups after the checks ran.
+                claimer.request_admission_check()
         return TransactionResult(finalize_result, claimed, earlier, claimer.lease_expires_at)
 
     def _release_unconfirmed(self, connection: psycopg.Connection, in_flight: Collection[Claim]) -> None:

@@ -53,7 +53,8 @@ class AdmissionChecker:
         self._cursor = -inf  # by the database clock
         self._full_scan_at = 0.0
         self._is_expensive = False
-        self._expects_groups = False  # as the last checks found
+        # Whether the last batch of checks was only for groups, as the next is then likely to be.
+        self._expects_groups = False
         self._error_backoff = DoublingDelay(0.1, MAX_ERROR_BACKOFF_SECONDS)
         self._backoff_until = 0.0
         self._isolate_errors_until = 0.0
@@ -143,5 +144,5 @@ class AdmissionChecker:
         if is_refused:
             self._isolate_errors_until = now + ISOLATE_ERRORS_SECONDS
         self.next_at = self._backoff_until = now + (self._error_backoff.next() if is_repeated else 0.0)
-        self.accept_at = inf  # until the next scan
+        self.accept_at = inf  # The next scan finds the open offers again.
         self._full_scan_at = 0.0

@@ -219,7 +219,7 @@ class Claimer:
     def _scan_and_claim(self, connection: psycopg.Connection, names: OwnerNames, wanted: int) -> list[ClaimedJob]:
         has_seen_any = self._scanner.scan(connection, full=self._config.burst)
         if self._mode is Mode.BUSY:
-            self._express.expect()  # another worker may have admitted one behind this backlog
+            self._express.expect()  # Another worker may have admitted an express job behind this backlog.
         return self._claim(connection, names, wanted) if has_seen_any else []
 
     def _claim(self, connection: psycopg.Connection, names: OwnerNames, wanted: int) -> list[ClaimedJob]:

@@ -285,7 +285,7 @@ class Lookback:
     def __init__(self, processes: int = 1) -> None:
         self.seconds = inf
         self._processes = processes
-        self._was_expensive = False  # the previous scan
+        self._was_expensive = False  # Whether the previous scan was expensive.
         self._may_grow_at = 0.0  # monotonic
         self._slice_until: float | None = None  # by the database clock; None starts over at the window
         self._slice_width = MIN_LOOKBACK_SECONDS

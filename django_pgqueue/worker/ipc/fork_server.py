@@ -85,7 +85,7 @@ class ForkServer(Launcher):
         try:
             reply = self._request(self._server, [reader, *descriptors])
         except OSError:
-            os.close(writer)  # a child that was forked nevertheless exits when it reads this pipe
+            os.close(writer)  # If a child was forked despite the error, the end of this pipe makes it exit.
             raise
         finally:
             os.close(reader)

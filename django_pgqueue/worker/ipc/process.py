@@ -107,7 +107,8 @@ class ChildProcess:
 
     The child claims jobs under names prefixed with *owner*, which itself starts with *name*. *status_pipe* becomes
     readable when the child sends a message or dies. *is_retiring* means that the child claims no more jobs and exits
-    after its last one. *is_suspect* means that a task was interrupted in it. See `Vitals` for *drain_requested_at*.
+    after its last one. *is_suspect* means that it has asked to be replaced, as after interrupting a task. See `Vitals`
+    for *drain_requested_at*.
     """
 
     def __init__(

@@ -24,8 +24,8 @@ class AdmissionRepair:
         self.batch = Batch(BATCH)
         self._name = name
         self._session = session
-        self._scans: deque[repair.Scan] = deque()  # the rest of the pass
-        self._position: object = None  # in the first of them
+        self._scans: deque[repair.Scan] = deque()  # The scans that this pass has yet to complete.
+        self._position: object = None  # Where the first of those scans continues.
         self._began = 0.0  # monotonic
 
     def repair(self) -> float:

@@ -37,7 +37,7 @@ class BurstScheduler(Scheduler):
         self._until: datetime | None = None  # by the database clock
         self._enqueued_at = 0.0  # monotonic
         self._unfinished: set[int] = set()  # schedules without overlap whose next tick waits for their last job
-        self._left: set[int] = set()  # those whose last job is another worker's
+        self._left: set[int] = set()  # Schedules that this run skips, because another worker has their last job.
         self._planned: dict[int, datetime | None] = {}  # each schedule's next tick, as this run has stored it
 
     def run_once(self) -> float:
@@ -64,7 +64,7 @@ class BurstScheduler(Scheduler):
             return self._enqueue_and_wake()
         if self._unfinished:
             return Unfinished(POLL_SECONDS)
-        if not self._is_complete:  # nobody reads the log of a cron job
+        if not self._is_complete:  # Raise, so that this is reported as a problem. A cron job's log is rarely read.
             raise ImportError("A tasks module cannot be imported, so its schedules do not run.")
         return inf
 

@@ -17,7 +17,11 @@ POLL_SECONDS = 1.0
 
 
 class Expirer:
-    """Poll for expired jobs, but only from `wake` until no live job has an expiry time. *count* receives counters."""
+    """
+    Cancel expired jobs, and pass their statistics to *count*.
+
+    Polling starts with `wake`, and stops when no live job has an expiry time.
+    """
 
     def __init__(self, session: MaintenanceSession, count: Callable[[TaskCounters], object]) -> None:
         self.batch = Batch(BATCH_ROWS)

@@ -39,7 +39,8 @@ class Heartbeat:
         self._session = session
         self._children = children
         self._children_claim_until = self.renewed_at + config.lease
-        self._skipped: list[tuple[ChildProcess, set[Claim], float]] = []  # with the expiry of the child's other leases
+        # Each child whose claims were skipped, those claims, and the time at which its other leases expire.
+        self._skipped: list[tuple[ChildProcess, set[Claim], float]] = []
         self._retry_pause = DoublingDelay(FIRST_RETRY_SECONDS, config.renewal_retry)
 
     def renew(self) -> float:

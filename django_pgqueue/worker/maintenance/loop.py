@@ -99,7 +99,7 @@ class MaintenanceThread(RestartingThread):
         quota_pruner = TablePruner("idle quotas", quotas.prune, self.session)
         repair = AdmissionRepair(name, self.session)
         self._expirer = Expirer(self.session, self.stats_writer.add)
-        if config.burst:  # its pass doesn't depend on the poll
+        if config.burst:  # A burst always looks for expired jobs, without waiting for a poll to report any.
             self._expirer.wake()
         self._quarantines = (self._heartbeat.quarantine, unrecoverable, pruner.quarantine, self._expirer.quarantine)
         self._scheduler = (
@@ -133,7 +133,7 @@ class MaintenanceThread(RestartingThread):
             Routine("statistics", self.stats_writer.append_due, is_optional=True),
             Routine("schedules", self._scheduler.run_once, self._scheduler.batch, is_optional=True),
         ]
-        # Those that a burst still waits for.
+        # The routines that must still complete a pass before a burst may end.
         self._unfinished = set(self._routines) - {self._retrying_renewal} if config.burst else set()
 
     # ---- Called by other threads
@@ -220,7 +220,7 @@ class MaintenanceThread(RestartingThread):
             self._not_ready.add(routine)
             routine.failed(error, is_expected=True)
             return NOT_READY_PAUSE_SECONDS
-        if is_lock_conflict(error):  # or a timeout, after which the batch shrinks
+        if is_lock_conflict(error):  # This includes statement timeouts, after which the routine uses a smaller batch.
             routine.failed(error, is_expected=True)
             pause = self._config.renewal_retry
         elif isinstance(error, UNAVAILABLE_ERRORS):
@@ -245,7 +245,7 @@ class MaintenanceThread(RestartingThread):
 
     def _renew(self) -> float:
         pause = self._heartbeat.renew()
-        if not self._retrying_renewal.failures:  # otherwise it is due again already
+        if not self._retrying_renewal.failures:  # After a failure, the retry has already been scheduled.
             self._retrying_renewal.next_at = clock.now() + self._heartbeat.retry_in
         return pause
 
@@ -258,7 +258,7 @@ class MaintenanceThread(RestartingThread):
         """Count the attempts of *jobs*, which failed with their process, and queue signals for the dead letters."""
         self.stats_writer.add_lost(jobs)
         self._dead_letters.add(jobs)
-        if self._unfinished:  # before the children exit
+        if self._unfinished:  # A burst must have the signals sent before its children exit.
             self._unfinished.add(self._signalling)
             self._signalling.next_at = 0.0
 

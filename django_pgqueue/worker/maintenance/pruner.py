@@ -66,7 +66,8 @@ class Pruner:
         self._config = config
         self._session = session
         self._scan = _Scan()
-        self._suspect_rows = PRUNE_ROWS  # fewer while it searches for a refused job
+        # The size of the next slice. It shrinks while `_bisect` searches for a refused job.
+        self._suspect_rows = PRUNE_ROWS
         self._has_references = False
 
     def prune(self) -> float:

@@ -51,8 +51,9 @@ FIRST_PAUSE_SECONDS = 0.1  # between two recoveries of the same dead child; doub
 MAX_PAUSE_SECONDS = 5.0
 RECOVERY_ROWS = 500  # expired leases per transaction
 RECOVERY_PAUSE_SECONDS = 0.2  # between transactions while there are more
-CONFIRM_SECONDS = 5.0  # for a live owner to renew; several times `WorkerConfig.renewal_retry`
-CONFIRMED_BATCHES = 20  # this many share one such wait
+# How long a lease must stay expired, so that a live owner can renew it. Several times `WorkerConfig.renewal_retry`.
+CONFIRM_SECONDS = 5.0
+CONFIRMED_BATCHES = 20  # This many batches of expired leases share one wait of CONFIRM_SECONDS.
 BURST_PATIENCE_SECONDS = 600.0  # a burst recovers leases that expired this long ago without waiting for reconnects
 FULL_SCAN_SECONDS = 60.0  # between scans of all leases; other scans read only recently expired ones
 DEAD_LETTER_INTERVAL_SECONDS = 2.0
@@ -236,7 +237,7 @@ class DeadWorkers:
         self._quarantine = quarantine
         self._record_failures = record_failures
         self._scanned_at = self._full_scan_at = float("-inf")  # monotonic
-        self._suspects: set[Claim] = set()  # expired, and not locked when they were found
+        self._suspects: set[Claim] = set()  # The expired claims that are waiting for CONFIRM_SECONDS to pass.
         self._confirmed_at = 0.0  # monotonic; when the suspects may be recovered
 
     def recover(self) -> float:

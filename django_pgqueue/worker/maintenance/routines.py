@@ -83,7 +83,7 @@ class Routine:
                 logger.warning("The maintenance routine %r failed. %s", self.name, describe(error), exc_info=exc_info)
         elif clock.now() - self._failing_since >= FAILING_AFTER_SECONDS:
             self.report(error)
-        # Until it is reported, retry often enough to notice that on time.
+        # Until the failure is reported as a problem, retry often, so that the report isn't late.
         return min(self._retry_delay.next(), LONGEST_RETRY_SECONDS if self.problem else FAILING_AFTER_SECONDS / 6)
 
     def report(self, error: BaseException) -> None:

@@ -47,7 +47,7 @@ LOCKED_PAUSE_SECONDS = 5.0  # before retrying a job whose key was locked
 TICK_BATCH_SIZE = 50  # per transaction, during which no leases are renewed
 LATE = timedelta(minutes=1)  # a tick that is handled later than this counts as missed
 MAX_BACKFILL = timedelta(days=1)  # how far back missed="all" goes
-LONGEST_TRANSACTION = timedelta(hours=1)  # that changes a schedule
+LONGEST_TRANSACTION = timedelta(hours=1)  # The longest that a transaction which changes a schedule is assumed to take.
 
 
 class Changes(NamedTuple):
@@ -278,7 +278,8 @@ def _needs_plan(state: ScheduleState) -> bool:
 def _next_tick(state: ScheduleState) -> datetime:
     """Return the first tick since the schedule changed, except for those that have been handled since."""
     since, last = state.changed_at, state.last_at
-    # Ticks continue until a change commits. A much later one comes from a wrong clock, and a change overrides it.
+    # A schedule keeps running until its change commits, so the last tick can be later than the change. If it is much
+    # later, it came from a wrong clock and is ignored.
     if last is not None and (state.planned_for == since or last < since + LONGEST_TRANSACTION):
         since = max(since, last)
     return _timing(state).next(since)

@@ -60,7 +60,7 @@ class Driver:
         self._on_last_step = on_last_step
         self._on_end = on_end
         self._context: Context | None = None
-        self._thread = 0  # The one that last used the context.
+        self._thread = 0  # The thread that last used the context.
 
     def start_in_thread(self) -> None:
         """Start an attempt whose task may turn out to be synchronous. Safe to call from any thread."""

@@ -131,7 +131,8 @@ class EventLoop:
             self.loop().call_soon(self._call, self._start_tasks, context=self._context)
 
     async def _await(self, function: Callable[[], Awaitable[None]]) -> None:
-        # The callback would run an iteration later, and by then another task may be blocking the loop.
+        # Call *on_done* here, not in a done callback. That would run one iteration later, when another task may be
+        # blocking the loop.
         task: Any = asyncio.current_task()
         task.remove_done_callback(self._cancelled_early)
         key, on_done = self._tasks[task]

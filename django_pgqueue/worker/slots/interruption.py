@@ -50,8 +50,8 @@ logger = logging.getLogger("django_pgqueue")
 
 MAX_SENDS = 2  # The first may be lost: the task can catch it, and Python ignores exceptions in destructors.
 REPEAT_SECONDS = 5.0  # The interval between interruptions of the same task, in which it can clean up.
-UNLOCK_SECONDS = 0.5  # A thread that is using an idle connection releases it sooner.
-SUBMIT_SECONDS = 0.5  # A thread pool starts a thread sooner.
+UNLOCK_SECONDS = 0.5  # An idle connection that stays locked for this long was left locked by an interruption.
+SUBMIT_SECONDS = 0.5  # The longest wait for a task's thread pool to start a thread.
 
 _SUBMIT = "ThreadPoolExecutor.submit"
 _raise_in_thread = ctypes.pythonapi.PyThreadState_SetAsyncExc
@@ -293,7 +293,7 @@ class CancellableCall:
     ) -> None:
         self.reason: type[Interruption] | None = None  # Set by the first interruption.
         self.task: asyncio.Task[Any] | None = None  # While it is in user code.
-        self.thread: threading.Thread | None = None  # The loop's.
+        self.thread: threading.Thread | None = None  # The event loop's thread.
         self._call_soon = call_soon
         self._cancelled_tasks = cancelled_tasks
         self._sent = 0

@@ -21,8 +21,8 @@ from django_pgqueue.execution.startup import Environment
 
 from .threads import FollowUp, ThreadPool, call_each, call_for
 
-EXTRA_THREADS = 32  # In addition to one per slot. It is also the most that asyncio would give a program of its own.
-GUARANTEED_THREADS = 512  # Divided among the slots, with at least one for each.
+EXTRA_THREADS = 32  # Attempts share one thread per slot plus this many, which is the maximum of asyncio's own executor.
+GUARANTEED_THREADS = 512  # Each slot can use its share of these, and at least one, even if the shared threads are busy.
 
 
 @dataclass(slots=True)

@@ -74,7 +74,9 @@ class AttemptResources:
         self._on_suspect = on_suspect
         self._started_at = time.monotonic()
         self._lock = threading.RLock()  # No call may be queued behind the last step of `sync_calls`.
-        self._calls: dict[Future[Any], WorkerCall] = {}  # Those of the task. Middleware is never interrupted.
+        # The task's unfinished calls in other threads. Those of middleware are left out, because it is never
+        # interrupted.
+        self._calls: dict[Future[Any], WorkerCall] = {}
 
     # ---- threads and asyncio tasks
 

@@ -113,8 +113,10 @@ class Slots:
     _running: dict[int, InFlightJob] = field(default_factory=dict)  # By position in the claim table.
     _waiting: SimpleQueue[InFlightJob | None] = field(default_factory=SimpleQueue)  # None stops the main thread.
     _free_count: int = 0
-    _free: Idle[Environment] = field(default_factory=Idle)  # A slot is the environment of its async tasks.
-    _lock: threading.Lock = field(default_factory=threading.Lock)  # No slot is free while a job is waiting.
+    # A slot has no thread. All that it keeps between jobs is the environment in which its async tasks start.
+    _free: Idle[Environment] = field(default_factory=Idle)
+    # Guards the free slots, so that none stays free while a job is waiting.
+    _lock: threading.Lock = field(default_factory=threading.Lock)
     _stop_by: float = inf
     _created_at: float = field(default_factory=time.monotonic)
     _main_slot_stopped: threading.Event = field(default_factory=threading.Event)

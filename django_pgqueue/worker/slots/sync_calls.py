@@ -53,7 +53,8 @@ class Threads:
         self.steps = Turns(pool, MIN_SHARED_THREADS)
         self.shared_calls = Turns(pool, max(MIN_SHARED_THREADS, max_connections or 0))
         self.parallel_calls = ParallelCalls(other_pool, slots)
-        self.lookups = Turns(other_pool, MIN_SHARED_THREADS, can_wait=False)  # The client's timeout is running.
+        # Host name lookups can't wait for a turn, because the HTTP client's timeout is already running.
+        self.lookups = Turns(other_pool, MIN_SHARED_THREADS, can_wait=False)
         self._other_pool = other_pool
 
     def shrink(self) -> int:
@@ -98,13 +99,13 @@ class SyncCalls:
     def __init__(self, threads: Threads, *, is_leftover: bool = False) -> None:
         self.has_thread = False  # Also true while it waits for one.
         self.releases_connections = self.shares_threads = self._is_leftover = is_leftover
-        self._calling_thread: int | None = None  # During a call.
+        self._calling_thread: int | None = None  # The thread that is running a sync call, during that call.
         self._nested: SyncCalls | None = None
         self._threads = threads
         self._lock = threading.Lock()
         self._queue: SimpleQueue[Work] = SimpleQueue()
         self._keeps_thread = self._has_ended = False
-        self._wrappers: list[Any] = []  # The thread's, after the last call.
+        self._wrappers: list[Any] = []  # The thread's database wrappers, as of the last call.
         self._turn: _Turn | None = None
         self._releasing: ExitStack | None = None
         self._release: Callable[[], None] | None = None
@@ -272,7 +273,7 @@ class LeftoverCalls:
     """
     Runs the sync calls of asyncio tasks for which no attempt is waiting, and cleans up when those tasks are done.
 
-    They may never be, so if it *releases*, they return their thread and connections as with ``share_threads``.
+    Such tasks may run forever. With *releases*, they therefore return their thread and connections after each call.
     """
 
     def __init__(self, threads: Threads, *, releases: bool) -> None:

@@ -21,12 +21,13 @@ logger = logging.getLogger("django_pgqueue")
 T = TypeVar("T")
 
 KEPT_IDLE = 16
-LONG_TURN_SECONDS = 1.0  # A longer turn no longer delays others: it may be waiting for one of them.
+# After this long, a turn stops counting toward the limit, because it may be waiting for work that is queued behind it.
+LONG_TURN_SECONDS = 1.0
 # That time is counted in short sleeps, which take longer in a process that is short of CPU time. All its turns are
 # slow, and more threads would make them slower still.
 LONG_TURN_TICKS = 50
 SLOW_TURN_TICKS = 5
-MAX_EXTRA_TURNS = 1_000  # At a time, for work that can't wait.
+MAX_EXTRA_TURNS = 1_000  # How many turns may start at once beyond the limit, for work that can't wait.
 
 # Work may return a function to call once its thread is idle again. Further work that this causes then finds the thread,
 # instead of starting another.
@@ -198,8 +199,8 @@ class Turns:
     """
     Lets work take turns in *limit* threads of *pool*, in order of arrival.
 
-    With a thread each, thousands of short calls would spend most of their time competing for the GIL. Unless the work
-    *can_wait*, turns that are slow for another reason let all of it start.
+    With a thread each, thousands of short calls would spend most of their time competing for the GIL. If the work
+    can't wait (*can_wait* is false) and most turns are slow, the waiting work starts regardless of the limit.
     """
 
     def __init__(self, pool: ThreadPool, limit: int, *, can_wait: bool = True) -> None:

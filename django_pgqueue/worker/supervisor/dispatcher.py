@@ -22,8 +22,10 @@ from django_pgqueue.worker.ipc.process import ChildProcess
 
 from .idle_locks import RETRY_SECONDS, IdleLocks
 
-HAND_OVER_SECONDS = 0.02  # with no idle child; a job may finish in this time and free a slot for the new one
-NO_RESPONSE_SECONDS = 0.5  # with an idle child, which should have scanned by then
+# How long a worker without an idle child keeps a notification before it hands over to another. A job may finish in this
+# time and free a slot.
+HAND_OVER_SECONDS = 0.02
+NO_RESPONSE_SECONDS = 0.5  # The same with an idle child, which should have scanned by then.
 FIRST_SCAN_SECONDS = 0.005  # between the first two scans while waiting for a lock
 
 NEVER = float("inf")

@@ -40,7 +40,8 @@ class ShutdownSignals(StopRequests):
         signal.set_wakeup_fd(self._wakeup.writer, warn_on_full_buffer=False)  # Python writes a byte for each signal
         for number in STOP_SIGNALS:
             signal.signal(number, self._on_signal)
-        signal.signal(signal.SIGCHLD, lambda number, frame: None)  # the byte is written only if there is a handler
+        # Python writes to the wakeup descriptor only for signals that have a handler.
+        signal.signal(signal.SIGCHLD, lambda number, frame: None)
 
     @contextmanager
     def watched(self) -> Iterator[None]:
@@ -89,6 +90,7 @@ def reap_orphans(children: Collection[int]) -> None:
             dead = os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
         except ChildProcessError:
             return
-        if dead is None or dead.si_pid in children:  # its owner reaps it; the next call continues
+        # A child is reaped by its `ChildProcess`. The next call then finds the remaining orphans.
+        if dead is None or dead.si_pid in children:
             return
         os.waitpid(dead.si_pid, 0)

@@ -1,0 +1,1 @@
+"""The command line of the Celery bridge; see `commands`."""

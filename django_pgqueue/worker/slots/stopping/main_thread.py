@@ -53,7 +53,8 @@ class SignalState:
         self._on_restore = on_restore
         self._handlers = {number: signal.getsignal(number) for number in signal.valid_signals()}
         self._mask = signal.pthread_sigmask(signal.SIG_BLOCK, ())
-        self._idle_timers = [timer for timer in _TIMERS if not any(signal.getitimer(timer))]  # a profiler may use one
+        # A timer that is already running, such as a profiler's, is left alone.
+        self._idle_timers = [timer for timer in _TIMERS if not any(signal.getitimer(timer))]
         self._wakeup_descriptor = signal.set_wakeup_fd(-1)
         signal.set_wakeup_fd(self._wakeup_descriptor)
         patch_signal_functions()

@@ -16,8 +16,9 @@ from asgiref.sync import AsyncToSync
 from django_pgqueue.core import clock
 from django_pgqueue.worker.slots.interruption import InterruptibleCall
 
-CANCEL_SECONDS = 0.5  # A loop that isn't blocked cancels its coroutine sooner.
-CANCEL_ITERATIONS = 5  # Of the loop, until a cancellation has passed from the coroutine to its queued calls.
+CANCEL_SECONDS = 0.5  # A loop that hasn't cancelled its coroutine after this long counts as blocked.
+# A cancellation takes a few iterations of the loop to pass from the coroutine to its queued calls.
+CANCEL_ITERATIONS = 5
 
 
 class NestedLoop:

@@ -1,0 +1,1 @@
+"""The Celery bridge's management command, `pgqueue_import_beat`."""
