@@ -128,6 +128,7 @@ def test_dropped_records_are_counted(add, monkeypatch):
     assert handler.messages[2:] == ["0", "1", "2"]
 
 
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
 def test_forked_process_calls_handlers_directly(add, capfd):
     """A fork has no log thread."""
     add(Handler(lambda record: os.write(2, f"by {os.getpid()}\n".encode())))

@@ -31,6 +31,7 @@ def test_claim_is_buffered_then_started_then_removed(table):
     assert table.read() == []
 
 
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
 def test_claims_are_readable_after_the_writer_has_died(table):
     pid = os.fork()
     if not pid:
