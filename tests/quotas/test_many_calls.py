@@ -18,6 +18,7 @@ from django_pgqueue.exceptions import Interrupted, Interruption, StoppedByQuota,
 from django_pgqueue.execution import quota_warnings
 from django_pgqueue.models import Job
 from django_pgqueue.testing import advance_time, run_jobs
+from django_pgqueue.worker.slots.monitor import SlotMonitor
 from tests.support.app import tasks
 from tests.support.app.models import Mark
 from tests.support.helpers import PATIENCE_SECONDS, name_of, wait_until
@@ -373,6 +374,17 @@ class TestWarnings:
             ended(submit(slots, lambda name=name: [Quota(name, "600/m").acquire(), scarce.acquire()]))
 
         assert ["'api'" in each and "furthest apart" in each for each in warnings(caplog)] == [True] * count
+
+    def test_a_worker_notices_that_its_slots_are_waiting(self, slots, caplog, monkeypatch):
+        monkeypatch.setattr(quota_warnings, "FULL_SECONDS", 0.0)
+        monitor = SlotMonitor(slots, pytest.fail)
+        job = submit(slots, booked(max_wait=None).acquire)
+
+        [warning] = wait_until(lambda: monitor.check() or warnings(caplog))
+
+        assert "'api'" in warning and "max_running" in warning
+        slots.announce_stop(0.0)
+        ended(job)
 
     @pytest.mark.parametrize(
         ("waiting", "every", "waited", "seconds", "count"),

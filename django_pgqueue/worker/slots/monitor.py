@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 from django_pgqueue.core import clock
 from django_pgqueue.execution import session_pool
+from django_pgqueue.execution.quota_warnings import FullSlotsDetector
 
 from .blocked_loop import BlockDetector
 from .slots import Slots
@@ -25,6 +26,7 @@ class SlotMonitor:
         self._slots = slots
         self._replace_child = replace_child
         self._blocks = BlockDetector(slots.event_loop, slots.running, slots.count)
+        self._quota_waits = FullSlotsDetector(slots.count)
         self._shrink_at = 0.0
         self._given_up = 0  # Threads and cache clients, since the last collection.
         self._is_replaced = False
@@ -32,6 +34,7 @@ class SlotMonitor:
     def check(self, *, takes_jobs: bool = True) -> None:
         session_pool.close_unused()
         session_pool.limit().poll()
+        self._quota_waits.check(job.resources for job in self._slots.running())
         self._check_event_loop(takes_jobs)
         # Cache clients close when they are collected, and an idle process never collects by itself.
         if self._given_up and self._given_up > len(self._slots.running()):
