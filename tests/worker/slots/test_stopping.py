@@ -416,6 +416,29 @@ def test_the_statement_of_a_record_is_not_cancelled(make_slots, monkeypatch, rou
     assert (ended(job).outcome.attempt_outcome, Effect.objects.get().status) == ("timeout", "happened")
 
 
+def test_a_short_query_that_a_running_call_makes_after_the_interruption_completes(make_slots, clock):
+    is_inside, may_continue, seen = threading.Event(), threading.Event(), []
+
+    def call():
+        try:
+            is_inside.set()
+            may_continue.wait(PATIENCE_SECONDS)
+        finally:
+            seen.extend(here("SELECT pg_advisory_xact_lock(1)"))
+
+    with barrier(1):
+        job = submit_on(make_slots(2), "to_thread", call)
+        assert is_inside.wait(PATIENCE_SECONDS)
+        job.interrupt(TaskTimeout)
+        wait_until(lambda: job.call.reason)
+        may_continue.set()
+        wait_for_lock()
+        job.stop.poll()
+
+    ended(job)
+    assert seen
+
+
 def test_a_soft_timeout_leaves_the_cleanup_after_an_interruption_alone(make_slots):
     is_inside, seen = threading.Event(), []
 

@@ -25,6 +25,7 @@ class Call:
     """A call that is stopped at the monotonic time *stop_at*. Hold its thread for `cancel_query` and `send`."""
 
     stop_at = inf
+    was_waiting = True  # For a query or program, at the last look. A wait that the first look finds is stopped at once.
     _interrupted_at = -inf
     _thread: threading.Thread | None = None
     _frames: Sequence[FrameType] = ()  # See `InterruptibleCall.cut_off`.

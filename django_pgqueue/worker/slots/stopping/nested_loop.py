@@ -29,7 +29,6 @@ class NestedLoop:
         self._executor = executor
         self._cancel_by = clock.now() + CANCEL_SECONDS
         self._has_cancelled = threading.Event()
-        self._is_released = False
         self._cleanup: asyncio.Task[None] | None = None
 
     @classmethod
@@ -60,7 +59,6 @@ class NestedLoop:
 
     def release(self) -> None:
         """Call this after interrupting the task. That ends a loop in its own thread, but not one in another."""
-        self._is_released = True
         if self._executor is not None:
             with suppress(RuntimeError):
                 self.loop.call_soon_threadsafe(self._stop)
@@ -68,8 +66,8 @@ class NestedLoop:
     # ---- in the loop
 
     def _cancel(self) -> None:
-        if self._is_released and self._executor is None:  # The loop was blocked, and is now handling the interruption.
-            return
+        if self._executor is None and clock.now() >= self._cancel_by:
+            return  # The loop was blocked, so it gets the interruption itself.
         # This callback stops the loop when its main task ends. asyncio.run() would then cancel the other members of a
         # gather() again, in the middle of their cleanup.
         stop_loop: Any = getattr(asyncio.base_events, "_run_until_complete_cb", None)

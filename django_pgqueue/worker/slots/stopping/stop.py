@@ -28,6 +28,7 @@ from .nested_loop import NestedLoop
 from .programs import Process, Programs, reads_from
 
 POLL_SECONDS = 0.2
+SHORT_WAIT_SECONDS = 0.5  # A query or program that a running call starts after the interruption gets this long.
 
 
 class State(Enum):
@@ -131,9 +132,9 @@ class AttemptStop:
             loop.release()
         elif call is not None and call.thread is not None and not call.was_interrupted:
             # It waits for neither a query nor a program, but the task's own thread can be interrupted anywhere.
-            if not is_in_query(task.thread) and self._interrupt_thread(task):
+            if not call.was_waiting and self._interrupt_thread(task):
                 call.begin_cleanup()
-        elif task.was_sent_exception:
+        elif task.was_sent_exception and not self._programs.are_running:
             # Leaving a ``with Popen()`` block waits for the program. One that the cleanup has started may finish.
             awaited = self._programs.awaited_by(task.thread, only_noted=True)
             if awaited:
@@ -166,14 +167,18 @@ class AttemptStop:
         self._programs.send_signals()
 
     def _stop_call(self, call: Call, thread: threading.Thread) -> None:
-        # Unless this interrupts it, look again, but less and less often: a call may hang for the whole grace period.
-        call.stop_at = clock.now() + (clock.now() - self._interrupted_at) / 4
-        if is_in_query(thread):
+        has_query = is_in_query(thread)
+        awaited = set() if has_query else self._programs.awaited_by(thread)
+        was_waiting, call.was_waiting = call.was_waiting, has_query or bool(awaited)
+        if not call.was_waiting:  # Look less and less often, because a call may hang for the whole grace period.
+            call.stop_at = clock.now() + (clock.now() - self._interrupted_at) / 4
+        elif not was_waiting:  # The call may have reached its own cleanup, so let a short wait finish.
+            call.stop_at = clock.now() + SHORT_WAIT_SECONDS
+        elif has_query:
             self.task.cut_off()
+            call.stop_at = clock.now() + SHORT_WAIT_SECONDS  # In case the statement completes first.
             call.cancel_query(thread, self._reason)
-            return
-        awaited = self._programs.awaited_by(thread)
-        if awaited and call.send(thread, self._reason):
+        elif call.send(thread, self._reason):
             self._end_programs(awaited)
 
     def _end_programs(self, processes: set[Process]) -> None:
