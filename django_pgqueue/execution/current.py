@@ -11,6 +11,8 @@ from . import thread_holds
 if TYPE_CHECKING:
     from django_pgqueue.core.outcomes import Claim
 
+    from .quota_use import QuotaUse
+
 
 def call_and_finalize(function: Callable[[], Any], finalize: Callable[[Any, BaseException | None], Any]) -> Any:
     """
@@ -42,7 +44,7 @@ class CurrentAttempt:
     *call_and_finalize* behaves like the function above. In a slot it also defers interruptions from the moment the
     first call returns until the second has returned.
 
-    *quotas* are the names of those that the task and its middleware have tried to acquire.
+    *quotas* is shared by the task and its middleware.
     """
 
     claim: "Claim | None" = None
@@ -50,7 +52,7 @@ class CurrentAttempt:
     task_path: str | None = None
     attempt: int | None = None
     snoozes: int | None = None
-    quotas: set[str] | None = None
+    quotas: "QuotaUse | None" = None
     call_and_finalize: Callable[[Callable[[], Any], Callable[[Any, BaseException | None], Any]], Any] = (
         call_and_finalize
     )
