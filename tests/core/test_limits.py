@@ -32,6 +32,7 @@ def test_the_rate_counts_starts_and_admitted_jobs_that_have_not_started():
     assert len(admitted(*jobs)) == 7
     for starts, unstarted in product(range(6), repeat=2):
         assert len(admitted(*jobs, starts=starts, unstarted=unstarted)) == max(7 - starts - unstarted, 0)
+    assert admitted(*(each._replace(rate=2) for each in jobs), starts=1) == [0]
     assert len(admitted(*jobs, starts=7, recent_starts={60: 2, 30: 1})) == 5
 
 
@@ -90,7 +91,7 @@ def test_competing_queues_get_one_offer_each_for_their_highest_priority():
     jobs = [job(1, priority=5), job(2), job(3, queue_name="b")]
 
     assert decision(*jobs).offer == {"a": 5, "b": 0}
-    assert decision(*jobs, offers=[Offer("a", 5, 0)]).offer == {"b": 0}
+    assert decision(*jobs, offers=[Offer("A".lower(), 5, 0)]).offer == {"b": 0}  # an equal name, but another object
 
 
 def test_no_offer_is_made_unless_a_queue_could_take_the_place_of_another():

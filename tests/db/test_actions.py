@@ -3,9 +3,11 @@
 import threading
 from collections import Counter
 from contextlib import contextmanager
+from datetime import timedelta
+from functools import partial
 
 import pytest
-from django.db import connection, transaction
+from django.db import OperationalError, connection, transaction
 from django.utils import timezone
 from psycopg import IsolationLevel
 
@@ -20,10 +22,11 @@ from django_pgqueue.core.outcomes import (
     Succeeded,
     get_class_path,
 )
+from django_pgqueue.core.states import Status
 from django_pgqueue.db import actions
 from django_pgqueue.db.base import CANCEL_CHANNEL
 from django_pgqueue.exceptions import TaskCancelled
-from django_pgqueue.models import Job, JobAttempt, querysets
+from django_pgqueue.models import Job, JobAttempt, JobDependency, querysets
 from django_pgqueue.models.querysets import Changed
 from django_pgqueue.testing import run_jobs
 from tests.support.app.models import Mark
@@ -38,6 +41,7 @@ from tests.support.helpers import (
     claim_one,
     database_alias,
     enqueue,
+    here,
     pausing,
     pid_of,
     row,
@@ -45,6 +49,8 @@ from tests.support.helpers import (
     sql,
     wait_for_waiter,
 )
+from tests.support.limits import ORDER, RATE, TWO, add_start, member
+from tests.support.rows import HOUR, ago, from_now, insert, locked, unchanged, unlocked_ids, update, while_committing
 
 ERROR = ErrorRecord.plain(ValueError, "no")
 OUTCOME_KINDS = {
@@ -518,3 +524,111 @@ def test_backend_database_overrides_the_router(settings):
     assert Job.objects.using("other").get(pk=job_id).hold()
 
     assert Job.objects.using("other").get(pk=job_id).status == "held"
+
+
+# ---- what each statement checks under the row lock
+
+ACTIONS = {name: each for name, each in vars(actions).items() if isinstance(each, actions.Action)}
+ACTIONS["MOVE"] = actions.move_to("email", None)
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("name", ACTIONS)
+def test_an_action_changes_only_the_given_unlocked_jobs_in_its_statuses(name):
+    action, job = ACTIONS[name], partial(insert, available_at=from_now(HOUR))
+    free, busy, unlisted = (job(action.from_statuses[0]) for _ in range(3))
+    others = [job(status) for status in Status if status not in action.from_statuses]
+
+    with locked(busy), unchanged(busy, unlisted, *others):
+        assert list(action.change(connection, [free, busy, *others])) == [free]
+
+    assert action.count_unchanged(connection, [busy, *others]) == (1, 0)
+
+
+@pytest.mark.django_db(transaction=True)
+def test_locking_one_job_does_not_wait():
+    job_id = insert()
+
+    with pytest.raises(OperationalError, match="could not obtain lock"):
+        while_committing(lambda: update(job_id, priority=1), lambda: actions.lock_one(connection, job_id))
+
+
+@pytest.mark.parametrize(
+    ("status", "seconds", "admission", "minutes"),
+    [
+        ("pending", 2 * HOUR, None, 40),
+        ("pending", HOUR / 2, None, 10),
+        ("pending", HOUR, "forced", 0),
+        ("blocked", HOUR, None, 0),
+        ("pending", None, None, 0),
+    ],
+)
+def test_running_an_ordered_retry_now_keeps_within_its_rate(db, status, seconds, admission, minutes):
+    group = ORDER._replace(rate=seconds and 1, seconds=seconds)
+    job_id, now = member(group, status, admission=admission, available_at=from_now(HOUR)), ago(0)
+    add_start(ORDER, 20 * 60)
+    add_start(ORDER, is_start=False)
+    add_start(RATE)
+
+    Job.objects.run_now()
+
+    assert round((row(job_id, "available_at")[0] - now) / timedelta(minutes=1)) == minutes
+
+
+def test_a_moved_job_needs_admission_again_unless_it_is_held_or_forced(db):
+    ids = [member(TWO, "pending"), member(TWO, "held"), member(TWO, "pending", admission="forced")]
+
+    actions.move_to("email", 0).change(connection, ids)
+
+    assert [row(each, "status", "admission") for each in ids] == [
+        ("blocked", None),
+        ("held", None),
+        ("pending", "forced"),
+    ]
+    assert Job.objects.get(pk=ids[0]).history[0]["details"] == {"queue_name": ["default", "email"]}
+    assert sorted(actions.move_to(None, 1).change(connection, ids)) == ids[:2]
+
+
+def test_cancelling_a_waiting_job_keeps_its_version_and_its_error(db):
+    job_id = insert(last_error="earlier")
+
+    Job.objects.cancel()
+
+    assert row(job_id, "claim_version", "last_error") == (0, "earlier")
+
+
+@pytest.mark.django_db(transaction=True)
+def test_a_cancellation_is_not_announced_if_notifications_are_off(settings):
+    settings.TASKS = {"default": backend(NOTIFY="never")}
+    insert("running")
+    with actor() as listener:
+        sql(listener, f"LISTEN {CANCEL_CHANNEL}")
+
+        Job.objects.cancel()
+        here(f"NOTIFY {CANCEL_CHANNEL}, 'the end'")
+
+        assert [each.payload for each in listener.notifies(timeout=PATIENCE_SECONDS, stop_after=1)] == ["the end"]
+
+
+def test_only_another_live_job_of_the_same_task_holds_a_key(db):
+    insert(job_key="k", task_path="a.a")
+    first, second = insert("failed", job_key="k"), insert("failed", job_key="k")
+    assert actions.REQUEUE.count_unchanged(connection, [first]) == (1, 0)
+
+    assert list(actions.REQUEUE.change(connection, [first, second])) == [first]
+
+    assert actions.REQUEUE.count_unchanged(connection, [second]) == (0, 1)
+    assert actions.HOLD.count_unchanged(connection, [first]) == (1, 0)
+
+
+@pytest.mark.django_db(transaction=True)
+def test_running_a_job_again_copies_and_locks_only_its_own_dependencies():
+    job_id, needed, other, unrelated = (insert("done", on_dependency_failure="wait") for _ in range(4))
+    JobDependency.objects.create(job_id=job_id, depends_on_id=needed)
+    JobDependency.objects.create(job_id=other, depends_on_id=unrelated)
+
+    with transaction.atomic():
+        actions.RUN_AGAIN.change(connection, [job_id])
+
+        assert unlocked_ids() == [other, unrelated]
+    assert JobDependency.objects.get(job_id__gt=unrelated).depends_on_id == needed

@@ -27,7 +27,7 @@ from django_pgqueue.testing import run_jobs
 from tests.support.app import option_tasks as tasks
 from tests.support.helpers import InThread, actor, backend, claim_one, expire_lease, here, row, sql
 from tests.support.limits import ONE, member
-from tests.support.rows import HOUR, ago, from_now, insert, unchanged, update, without_triggers
+from tests.support.rows import HOUR, ago, from_now, insert, unchanged, unlocked_ids, update, without_triggers
 
 pytestmark = pytest.mark.django_db
 
@@ -722,7 +722,7 @@ def test_changes_that_no_job_waits_for_request_no_check():
     dependent(failed, unwatched)
 
     finish([failed, unwatched], "cancelled")
-    Job.objects.filter(pk=failed).discard()
+    Job.objects.filter(pk=failed).delete()
     here("INSERT INTO django_pgqueue_jobdependency (job_id, depends_on_id) SELECT 1, 1 WHERE false")
 
     assert (requested(), LaneCall.objects.count()) == ([], 0)
@@ -734,3 +734,13 @@ def test_earlier_releases_keep_only_the_dependencies_of_unfinished_jobs():
     dependent(free, status="done")
 
     assert here("SELECT pgqueue_needed_jobs(%s::bigint[])", [[needed, free]]) == [([needed],)]
+
+
+@pytest.mark.django_db(transaction=True)
+def test_a_check_locks_no_other_waiting_job():
+    job_id, other = dependent(), dependent()
+
+    with transaction.atomic():
+        run_checks(job_id)
+
+        assert unlocked_ids() == [other]

@@ -18,7 +18,8 @@ from django_pgqueue.core.outcomes import (
     Snoozed,
     Succeeded,
 )
-from django_pgqueue.db import effects, finalize
+from django_pgqueue.db import effects, finalize, running
+from django_pgqueue.db.base import fetch
 from django_pgqueue.exceptions import ClaimLost
 from django_pgqueue.execution import attempt
 from django_pgqueue.execution.atomic import atomically
@@ -218,3 +219,16 @@ def test_a_pruner_whose_cursor_is_past_the_last_id_starts_over(session, monkeypa
     pruning.prune()
 
     assert not Job.objects.exists()
+
+
+def test_a_task_with_an_old_claim_does_not_change_the_new_job():
+    [old], [new] = claim_twice()
+
+    with unchanged(new.job_id):
+        running.update(connection, old, {"priority": 1})
+        running.store_progress(connection, old, (1, 2, ""))
+        running.store_unlocked_progress(connection, {old: (1, 2, "")})
+        fetch(connection, *running.start_statement(old, {}, True, unless="false"))
+        fetch(connection, *running.start_statement(new, {}, True, unless="true"))
+
+    assert (running.is_held(connection, old), running.is_held(connection, new)) == (False, True)

@@ -52,7 +52,7 @@ from tests.support.helpers import (
     wait_until,
     worker_session,
 )
-from tests.support.rows import HOUR, add_attempts, from_now, insert
+from tests.support.rows import HOUR, add_attempts, from_now, insert, unlocked_ids
 
 two_connections = pytest.mark.django_db(transaction=True)
 
@@ -1090,8 +1090,7 @@ def test_isolating_errors_locks_no_other_job():
     with transaction.atomic():
         finalize_isolating_errors(connection, [Succeeded(claim)], transaction.atomic)
 
-        with second_connection() as second:
-            assert sql(second, "SELECT id FROM django_pgqueue_job FOR UPDATE SKIP LOCKED") == [(other,)]
+        assert unlocked_ids() == [other]
 
 
 @pytest.mark.parametrize(("before", "after"), [("UnknownTask: a", None), ("ValueError: a", "ValueError: a")])

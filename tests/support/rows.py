@@ -68,6 +68,13 @@ def locked(*pks: Any, model: type[Model] = Job, mode: str = "SHARE") -> Iterator
         yield
 
 
+def unlocked_ids() -> list[int]:
+    """Return the ids of the committed jobs on which no transaction holds any lock."""
+    query = "SELECT id FROM django_pgqueue_job ORDER BY id FOR UPDATE SKIP LOCKED"
+    with second_connection() as other:
+        return [job_id for (job_id,) in sql(other, query)]
+
+
 def while_committing(change: Callable[[], Any], action: Callable[[], Any]) -> Any:
     """Return the result of *action*, which runs in a thread. *change* commits only once that waits for it or ends."""
     waiters = "SELECT 1 FROM pg_locks WHERE NOT granted AND pg_backend_pid() = ANY(pg_blocking_pids(pid))"

@@ -4,6 +4,7 @@ from collections import defaultdict
 from contextlib import closing
 from datetime import UTC, datetime
 from functools import partial
+from unittest import mock
 
 import pytest
 from django.db import connection
@@ -12,7 +13,7 @@ from django.utils import timezone
 from django_pgqueue.core.keys import Group
 from django_pgqueue.core.outcomes import Failed
 from django_pgqueue.db.base import fetch
-from django_pgqueue.db.limits import offers
+from django_pgqueue.db.limits import offers, state
 from django_pgqueue.db.limits import repair as scans
 from django_pgqueue.models import DeferredCall, DependencyCheck, Job, LaneCall, LaneFloor, LaneOffer
 from django_pgqueue.worker.maintenance import admission_repair
@@ -280,7 +281,7 @@ def test_locked_rows_are_left_for_the_next_pass():
 
 
 def test_unblocked_jobs_join_the_end_of_the_queue_or_wait_until_they_are_due():
-    others = [member(ONE), member(ONE, lane_state="scheduled"), insert("held", lane_state="first")]
+    others = [member(ONE), member(ONE, lane_state="first"), insert("held", lane_state="first")]
     others.append(insert("blocked", lane_state="dependencies"))
     due, later = insert("blocked"), insert("blocked", lane_state="scheduled", available_at=from_now(HOUR))
     waiting = enqueue()
@@ -313,3 +314,14 @@ def test_a_deferred_call_gets_one_check_unless_its_own_key_is_held():
             DeferredCall.objects.create(job_id=0, task_path="a.a", job_key=job_key, columns={})
 
     assert [scans.repair_deferred(connection, None, 10).job_keys for _ in range(2)] == [["free"], []]
+
+
+def test_a_group_with_a_due_check_or_a_running_ordered_job_is_not_read():
+    enqueue(lane=TWO)
+    member(ORDER, "running")
+    member(ONE)
+
+    with mock.patch.object(state, "read", wraps=state.read) as read:
+        scans.repair_groups(connection, None, 10)
+
+    assert read.call_args.args[1] == [ONE.name]
