@@ -14,13 +14,14 @@ unexport PYTHONDONTWRITEBYTECODE
 BENCHMARKS = drain enqueue latency idle
 PEERS = graphile-worker,pgqueuer,django-tasks-db
 
-.PHONY: help demo run test test-all chaos bench lint docs screenshots release
+.PHONY: help demo run test test-all mutants chaos bench lint docs screenshots release
 
 help:
 	@echo "make demo      place orders, run a worker, deliver mails, check them all"
 	@echo "make run       the example shop with one worker, on http://127.0.0.1:8000/"
 	@echo "make test      the fast tests, which need nothing but Python"
 	@echo "make test-all  every test; some need PgBouncer, RabbitMQ, Chromium, npm, PyPI, git history or time"
+	@echo "make mutants   remove each condition and lock in the SQL once; MODULE=claim for one module"
 	@echo "make chaos     one minute of random faults; MINUTES=20 for longer"
 	@echo "make bench     compare with three other queues, in about ten minutes; see docs/topics/benchmarks.md"
 	@echo "make lint      ruff and mypy"
@@ -39,6 +40,9 @@ test: $(VENV)/.test
 
 test-all: $(VENV)/.browser $(VENV)/.lint
 	@$(VENV)/bin/python -m pytest -m ""
+
+mutants: $(VENV)/.test
+	@$(VENV)/bin/python -m tests.mutants $(MODULE)
 
 chaos: $(VENV)/.test
 	@$(VENV)/bin/python -m tests.chaos --minutes $(MINUTES)

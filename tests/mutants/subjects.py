@@ -1,0 +1,68 @@
+"""The files whose SQL is mutated, the tests of each, and the mutants that no test can catch."""
+
+from pathlib import Path
+
+from . import guards
+
+_CLAIMS = ("db/test_claim.py", "db/test_contention.py", "db/test_fence.py", "commands/test_run.py")
+_OUTCOMES = ("db/test_finalize.py", "db/test_fence.py", "db/test_contention.py", "db/limits/test_rate_limits.py")
+_LEASES = ("db/test_leases.py", "db/test_fence.py", "db/test_contention.py", "worker/maintenance/test_recovery.py")
+_NOTIFICATIONS = "db/test_notifications.py"
+_KEYS = (
+    "db/test_enqueue.py",
+    "db/test_deferred_calls.py",
+    "api/test_job_key.py",
+    "api/test_if_exists.py",
+    _NOTIFICATIONS,
+)
+_LIMITS = ("db/limits/",)
+_DEPENDENCIES = ("db/test_dependencies.py", _NOTIFICATIONS)
+_EXPIRY = ("api/test_expiry.py", "api/test_effects.py", "db/test_expiry.py")
+_SCHEDULES = ("db/test_schedules.py", "worker/maintenance/test_scheduler.py")
+_PRUNING = ("db/test_pruning.py", "worker/maintenance/test_pruner.py", "db/test_dependencies.py")
+
+# The paths are relative to the package and to tests/.
+TESTS = {
+    "db/claim.py": _CLAIMS,
+    "db/fence.py": _OUTCOMES,
+    "db/running.py": ("db/test_fence.py", "worker/child/test_progress.py", "execution/test_progress_writer.py"),
+    "execution/atomic.py": ("execution/test_atomic.py", "db/test_fence.py"),
+    "db/actions.py": ("db/test_actions.py", "db/test_requeue.py", "db/test_edits.py", "models/test_querysets.py"),
+    "db/finalize.py": _OUTCOMES,
+    "db/leases.py": (*_LEASES, _NOTIFICATIONS),
+    "db/pruning.py": _PRUNING,
+    "sql/pruning_1.sql": _PRUNING,
+    "db/expiry.py": _EXPIRY,
+    "sql/expiry_1.sql": _EXPIRY,
+    "db/effects.py": ("db/test_effects.py", "api/test_effects.py", "db/test_fence.py"),
+    "db/enqueue.py": _KEYS,
+    "db/job_columns.py": _KEYS,
+    "db/deferred_calls.py": _KEYS,
+    "sql/deferred_calls_1.sql": _KEYS,
+    "sql/enqueue_2.sql": ("db/test_enqueue_function.py", "db/test_enqueue.py", _NOTIFICATIONS),
+    "db/dependencies/checks.py": _DEPENDENCIES,
+    "db/dependencies/enqueue.py": _DEPENDENCIES,
+    "sql/dependencies_1.sql": _DEPENDENCIES,
+    "sql/dependency_requests_1.sql": _DEPENDENCIES,
+    "db/limits/admission.py": _LIMITS,
+    "db/limits/state.py": _LIMITS,
+    "db/limits/offers.py": _LIMITS,
+    "db/limits/refunds.py": _LIMITS,
+    "db/limits/repair.py": _LIMITS,
+    "db/limits/updates.py": _LIMITS,
+    "sql/lanes_2.sql": (*_LIMITS, _NOTIFICATIONS),
+    "sql/lane_cursors_1.sql": _LIMITS,
+    "db/schedules.py": _SCHEDULES,
+    "sql/schedules_1.sql": _SCHEDULES,
+    "db/quotas.py": ("quotas/",),
+}
+
+
+def all_guards() -> list[guards.Guard]:
+    return [guard for source in TESTS for guard in guards.find(source, (guards.PACKAGE / source).read_text())]
+
+
+def exceptions() -> set[str]:
+    """Return the names of the guards in exceptions.txt."""
+    lines = Path(__file__).with_name("exceptions.txt").read_text(encoding="utf-8").splitlines()
+    return {line for line in lines if line and not line.startswith("#")}
