@@ -281,8 +281,16 @@ def test_confirmation_has_no_submit_button_if_nothing_would_change(admin):
     page = text_of(run_action(admin, "requeue", Job(pk=1), select_across="1"))
 
     assert "0 jobs will be changed." in " ".join(page.split())
-    assert "Yes, I\u2019m sure" not in page
+    assert "Requeue jobs</button>" not in page
     assert f'href="{LIST}"' in page
+
+
+def test_confirmation_names_the_action_in_its_heading_and_its_button(admin):
+    make_jobs(1, "failed")
+
+    page = run_action(admin, "discard", Job(pk=1), select_across="1").content
+
+    assert (page.count(b"Discard dead letters</h1>"), page.count(b"Discard dead letters</button>")) == (1, 1)
 
 
 def test_confirmation_counts_are_capped(admin, monkeypatch):

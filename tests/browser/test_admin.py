@@ -130,7 +130,7 @@ def test_select_across_requeues_after_confirmation(visit):
     page.get_by_label("Action:").select_option("requeue")
     page.get_by_role("button", name=re.compile("^(Go|Run)")).first.click()
     expect(page.get_by_text("60 jobs will be changed.")).to_be_visible()
-    page.get_by_role("button", name="Yes, I\u2019m sure").click()
+    page.get_by_role("button", name="Requeue jobs").click()
 
     expect(page.locator(".messagelist")).to_have_text(re.compile("60 jobs were requeued."))
     assert Job.objects.filter(status="pending").count() == 62
@@ -158,7 +158,7 @@ def test_dead_letter_group_is_requeued(visit):
     page.get_by_role("link", name="Dead letters by cause").click()
     page.locator("tr", has_text="ConnectionRefusedError").get_by_role("button", name="Requeue").click()
     expect(page.get_by_text("5 jobs will be changed.")).to_be_visible()
-    page.get_by_role("button", name="Yes, I\u2019m sure").click()
+    page.get_by_role("button", name="Requeue jobs").click()
 
     expect(page.locator(".messagelist")).to_have_text(re.compile("5 jobs were requeued."))
     assert Job.objects.filter(status="failed").count() == 2
@@ -190,7 +190,7 @@ def test_group_can_be_discarded_by_keyboard(visit):
 
     tab_to_and_enter(page.get_by_role("link", name="Dead letters by cause"))
     tab_to_and_enter(page.locator("tr", has_text="ConnectionRefusedError").get_by_role("button", name="Discard"))
-    tab_to_and_enter(page.get_by_role("button", name="Yes, I\u2019m sure"))
+    tab_to_and_enter(page.get_by_role("button", name="Discard dead letters"))
 
     expect(page.locator(".messagelist")).to_have_text(re.compile("5 jobs were discarded."))
     assert Job.objects.filter(status="failed").count() == 2

@@ -137,7 +137,7 @@ def test_try_a_few_dead_letters_then_spread_the_rest(user):
         user.click("link", "Dead letters by cause")
         user.click("button", "Requeue")
         user.page.get_by_label(label).fill(text)
-        user.click("button", "Yes, I\u2019m sure")
+        user.click("button", "Requeue jobs")
 
     requeue("Try a few first", "2")
     expect(user.message).to_contain_text("2 jobs were requeued.")

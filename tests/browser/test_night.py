@@ -109,7 +109,7 @@ def test_overview_guides_operator_through_incident(visit, night, start_worker):
         page.get_by_role("button", name=re.compile("Select all")).click()
         page.get_by_label("Action:").select_option("requeue")
         page.get_by_role("button", name=re.compile("^(Go|Run)")).first.click()
-        page.get_by_role("button", name="Yes, I\u2019m sure").click()
+        page.get_by_role("button", name="Requeue jobs").click()
         expect(page.locator(".messagelist")).to_have_text(re.compile("jobs were requeued"))
     wait_until(lambda: not Job.objects.filter(status__in=["pending", "running", "failed"]).exists(), "all jobs")
 

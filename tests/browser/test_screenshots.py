@@ -36,7 +36,7 @@ def test_screenshots(visit, screenshot, shop, monkeypatch):
     show(f"{LIST}{shop.dead.pk}/edit_and_requeue/", "edit", 640)
     show(f"{LIST}dead-letters/", "dead-letters", 520)
     page.get_by_role("button", name="Requeue").first.click()
-    page.get_by_role("button", name="Yes, I\u2019m sure").wait_for()
+    page.get_by_role("button", name="Requeue jobs").wait_for()
     show(None, "question", 740)
     add_groups()
     show(f"{LIST}groups/", "groups", 420)
