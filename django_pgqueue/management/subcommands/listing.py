@@ -10,6 +10,7 @@ from django_pgqueue.core.states import STATUS_TIME_FIELDS, Status
 from django_pgqueue.models import Job
 from django_pgqueue.models.calls import CALL_COLUMNS, PREVIEW_BYTES, UNREADABLE, call_of, stored_json, with_json_text
 from django_pgqueue.models.statuses import shown_status
+from django_pgqueue.problems.problem import to_local_time
 
 from ..arguments import add_option, parsed_by
 from . import filters
@@ -93,7 +94,7 @@ def status_label(job: Job) -> str:
 def status_time(job: Job) -> str:
     """Return the timestamp relevant to the job's status: when it is due, was claimed or finished."""
     column = STATUS_TIME_FIELDS[job.status]
-    return f"{TIME_LABELS[column]:<5} {getattr(job, column):%Y-%m-%d %H:%M:%S%z}"
+    return f"{TIME_LABELS[column]:<5} {to_local_time(getattr(job, column)):%Y-%m-%d %H:%M:%S%z}"
 
 
 def progress_text(job: Job) -> str:

@@ -1,6 +1,7 @@
 """``pgqueue show`` and ``pgqueue stack``: the details of one job."""
 
 from collections.abc import Iterator
+from datetime import datetime
 from typing import Any
 
 from django.core.management.base import CommandError
@@ -14,6 +15,7 @@ from django_pgqueue.exceptions import NoStack
 from django_pgqueue.models import Job, dependencies
 from django_pgqueue.models.calls import Call, call_of, format_value, stored_json, with_json_text
 from django_pgqueue.monitoring.wait_reasons import deferred_call, queue_position, wait_reason
+from django_pgqueue.problems.problem import to_local_time
 
 from .base import Invocation, add_subcommand, job_id
 from .listing import progress_text, status_label
@@ -115,6 +117,8 @@ def _display_value(job: Job, call: Call, column: str) -> Any:
         case "lane_limit" if job.lane_limit == UNLIMITED:
             return None
     value = getattr(job, column)
+    if isinstance(value, datetime):
+        return to_local_time(value)
     return call.scrub(value) if value is not None and column in SCRUBBED_COLUMNS else value
 
 
@@ -144,7 +148,7 @@ def _history_lines(job: Job) -> Iterator[str]:
     if entries := read_history(stored_json(job, "history")):
         yield "History:"
     for entry in entries:
-        at = "" if entry.at is None else f"{entry.at:%Y-%m-%d %H:%M:%S%z} "
+        at = "" if entry.at is None else f"{to_local_time(entry.at):%Y-%m-%d %H:%M:%S%z} "
         by = f"{entry.by}: " if entry.by else ""
         old = "" if entry.old_call is None else f" The call was {Call(job.task_path, *entry.old_call)}."
         yield f"  {at}{by}{entry.description}{old}"
@@ -157,6 +161,6 @@ def _attempt_lines(attempt: dict[str, Any], call: Call) -> list[str]:
     counted = "counted" if attempt["counted"] else "refunded"
     title = (
         f"Attempt {attempt['attempt']} ({attempt['outcome']}, {counted}) by {attempt['worker']}, "
-        f"{attempt['started_at']} to {attempt['ended_at']}:"
+        f"{to_local_time(attempt['started_at'])} to {to_local_time(attempt['ended_at'])}:"
     )
     return [title, *call.scrub(text).split("\n")]

@@ -12,6 +12,7 @@ from django_pgqueue.core.counters import Counts, Histogram
 from django_pgqueue.core.formatting import HOUR, format_count, format_duration, format_quantile
 from django_pgqueue.core.parsing import parse_duration
 from django_pgqueue.models.stats import MAX_HOURS, QueueStats, TaskStats, TaskSummary, read_tasks
+from django_pgqueue.problems.problem import to_local_time
 
 from ..arguments import add_option, parsed_by
 from .base import Invocation, add_subcommand, table
@@ -73,7 +74,8 @@ def _queues(command: Invocation, hours: int) -> tuple[Any, str]:
     attempt_columns = (*COUNTS, "waited", "ran")
     queue_columns = ("queue", "due", "oldest", "limited", "dependencies", "running", "slots", "dead", *attempt_columns)
     parts = [
-        f"{stats.at:%Y-%m-%d %H:%M:%S %Z}; done, retried, failed, expired and cancelled in {_period(hours)}.\n"
+        f"{to_local_time(stats.at):%Y-%m-%d %H:%M:%S %Z}; "
+        f"done, retried, failed, expired and cancelled in {_period(hours)}.\n"
         "The waited and ran columns are upper bounds for 95% of attempts.",
         table(queue_columns, map(_queue_cells, stats.queues), NAME_COLUMNS),
     ]
