@@ -25,6 +25,7 @@ from django_pgqueue.db.scan import waiting_queues
 from django_pgqueue.worker import launch, private_names
 from django_pgqueue.worker.config import MAX_CONCURRENCY, WorkerConfig
 from django_pgqueue.worker.logs import configure_logging
+from django_pgqueue.worker.supervisor.health_file import HealthFile
 from django_pgqueue.worker.supervisor.os_signals import ShutdownSignals
 from django_pgqueue.worker.supervisor.supervisor import Supervisor
 
@@ -178,6 +179,14 @@ class Command(BaseCommand):
             help="Time that running jobs get to finish after SIGTERM: seconds, or a duration such as 2m (default: 25, "
             "or 1 with --reload).",
         )
+        add_option(
+            parser,
+            "--health-file",
+            str,
+            metavar="PATH",
+            help="For a liveness probe: create this file when the worker is ready, touch it every few seconds, and "
+            "remove it on exit (default: none).",
+        )
         parser.add_argument(
             "--reload", action="store_true", help="Restart the worker when the code changes. For development only."
         )
@@ -209,14 +218,25 @@ class Command(BaseCommand):
             )
         if connections[config.database].in_atomic_block:
             raise CommandError("Cannot start a worker inside an atomic block: it would not see uncommitted jobs.")
+        health_file = _prepare_health_file(options["health_file"]) if options.get("health_file") else None
         configure_logging(config.log_level)
         _warn_about_memory_limit(config.max_memory)
         connections.close_all()  # opened by the system checks; the worker uses its own
         disable_django_pools()
         with self._signals.watched():
-            code = Supervisor(replace(config, project=project._asdict()), self._signals).run()
+            code = Supervisor(replace(config, project=project._asdict()), self._signals, health_file).run()
         if code:
             raise SystemExit(code)
+
+
+def _prepare_health_file(path: str) -> HealthFile:
+    health_file = HealthFile(path)
+    try:
+        health_file.prepare()
+    except OSError as error:
+        message = f"--health-file cannot be '{path}': {error.strerror or error}."
+        raise CommandError(f"{message} Name a new file in a writable directory.") from error
+    return health_file
 
 
 def _warn_about_memory_limit(megabytes: int | None) -> None:

@@ -215,7 +215,7 @@ class Child:
     def _on_watchdog_tick(self) -> None:
         """Do the work that must continue, about once a second, even while the loop is blocked."""
         now = clock.now()
-        self._claim_table.set_vitals(interpreter_alive_at=now)
+        self._claim_table.set_vitals(interpreter_alive_at=now, login_rejected_at=now if self._rejection else 0.0)
         self._monitor.check(takes_jobs=self.loop.takes_jobs)
         if self._session.is_waiting or self._login.session.is_waiting:
             self._claim_table.set_vitals(loop_alive_at=now)  # waiting for the database is not a hang; it has a timeout
@@ -290,9 +290,13 @@ class Child:
         return (is_done or self._deadlock.is_deadlocked) and not loop.outcomes
 
     @property
+    def _rejection(self) -> str:
+        """Why the database keeps rejecting this process's credentials, if it does."""
+        return self._session.rejections.cause or self._login.session.rejections.cause
+
+    @property
     def _burst_rejection(self) -> str:
-        """In burst mode, why the database keeps rejecting this process's credentials, if it does."""
-        return (self._session.rejections.cause or self._login.session.rejections.cause) if self._config.burst else ""
+        return self._rejection if self._config.burst else ""
 
     def _is_burst_over(self) -> bool:
         claimer = self.loop.claimer

@@ -56,6 +56,7 @@ class Vitals(NamedTuple):
     - *listening_since*: when the child started listening for notifications itself; zero while it doesn't.
     - *drain_confirmed_for*: the *drain_requested_at* for which the child has stopped claiming.
     - *blocked_since*: when a lasting block of the event loop began; zero while there is none.
+    - *login_rejected_at*: a recent time while the database keeps rejecting the child's credentials; otherwise zero.
 
     Written by the supervisor:
 
@@ -81,6 +82,7 @@ class Vitals(NamedTuple):
     maintained_at: float = 0.0
     blocked_since: float = 0.0
     follower_since: float = 0.0
+    login_rejected_at: float = 0.0
 
 
 _VITAL_INDEXES = {name: index for index, name in enumerate(Vitals._fields)}

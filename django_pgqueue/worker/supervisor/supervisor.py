@@ -28,6 +28,7 @@ from django_pgqueue.worker.maintenance.pause_watcher import Drain
 from django_pgqueue.worker.threads import Watchdog
 
 from .hangs import KILL_AFTER_SECONDS
+from .health_file import HealthFile
 from .listener import Listener
 from .os_signals import EXIT_FORCED, ShutdownSignals, reap_orphans
 from .restarts import MAX_EARLY_DEATHS, ChildManager
@@ -46,8 +47,12 @@ EXIT_CANNOT_START = 1
 class Supervisor:
     """Runs one worker on the main thread. The handlers of *signals* may already be installed."""
 
-    def __init__(self, config: WorkerConfig, signals: ShutdownSignals | None = None) -> None:
+    def __init__(
+        self, config: WorkerConfig, signals: ShutdownSignals | None = None, health_file: HealthFile | None = None
+    ) -> None:
         self._config = config
+        self._health_file = health_file
+        self._has_started = False  # whether any child has been ready
         self._name = f"{socket.gethostname()[:180]}:{os.getpid()}:{secrets.token_hex(4)}"
         self._signals = signals or ShutdownSignals()
         self._stop_by: float | None = None
@@ -92,6 +97,8 @@ class Supervisor:
             try:
                 code = self._supervise()
             finally:
+                if self._health_file is not None:
+                    self._health_file.remove()
                 self._launcher.close()
                 self._listener.stop()
                 self._maintenance.stop(MAINTENANCE_STOP_SECONDS)
@@ -115,6 +122,8 @@ class Supervisor:
                 self._poll_child(manager)
             self._replace_retired()
             self._publish_drain()
+            if self._health_file is not None and self._has_started:
+                self._health_file.update(is_login_rejected=self._is_login_rejected())
             if self._config.burst:
                 self._publish_maintenance()
             if clock.now() >= self._poll_at:
@@ -158,9 +167,16 @@ class Supervisor:
                 child.set_vitals(maintained_at=passed_at)
                 child.request_scan()
 
+    def _is_login_rejected(self) -> bool:
+        """Open sessions survive a change of the password, so any one process may be the only one to notice it."""
+        if self._maintenance.session.rejections.cause:
+            return True
+        return any(child.vitals().login_rejected_at for child in self._children())
+
     def _poll_child(self, manager: ChildManager) -> None:
         child = manager.child
         status = manager.poll()
+        self._has_started |= status.has_started
         has_died = child is not None and manager.child is not child
         # A dead child may have been woken for jobs that it never claimed.
         if has_died:
