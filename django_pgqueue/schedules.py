@@ -268,7 +268,11 @@ def schedule(
     Raise ``InvalidTask`` if the schedule is invalid. An option that is valid but probably a mistake, such as the step
     in ``*/90 * * * *``, causes a ``RuntimeWarning``.
     """
-
+    if isinstance(expression, Task) or callable(expression):
+        raise InvalidTaskOption(
+            '@schedule must be called with parentheses and a time. Write @schedule("30 2 * * *") or '
+            '@schedule(every="1h") above @task.'
+        )
     options: dict[str, Any] = {
         "priority": priority,
         "queue_name": queue_name,
@@ -281,9 +285,7 @@ def schedule(
 
     def declare(task: AnyTask) -> AnyTask:
         if not isinstance(task, Task):
-            raise InvalidTaskOption(
-                f"@schedule(...) must be placed above @task, with parentheses; it was given {task!r:.80}."
-            )
+            raise InvalidTaskOption(f"@schedule(...) must be placed above @task; it was given {task!r:.80}.")
         own_name = task.module_path if name is None else name
         try:
             routed = task.using(**{option: value for option, value in options.items() if value is not None})

@@ -35,12 +35,12 @@ from .compat import BaseTaskBackend, InvalidTask, TaskContext, alters_data, task
 from .compat import Task as DjangoTask
 from .core import hints, other_backends, serialization, task_options
 from .core.backoff import Backoff
+from .core.conf import MAX_TIMEOUT_SECONDS
 from .core.context import Context
 from .core.job_result import JobResult, Progress
 from .core.keys import KEY_NAMES, IfExists, OnFailure, compile_key, parameters_in_braces
 from .core.parsing import Duration
 from .core.task_options import (
-    MAX_TIMEOUT_SECONDS,
     Dependency,
     ErrorClasses,
     OnDependencyFailure,
@@ -65,32 +65,7 @@ class Task(TaskWithOptions, Generic[P, R]):
     """
     A function that can be enqueued. ``Task[P, R]`` has the parameters *P*, without a context, and returns *R*.
 
-    *max_attempts* and *backoff* default to the backend's options. *backoff* is a duration, a list of durations, or
-    a function ``backoff(exception, task_result)`` that returns one of these, or ``None`` to stop retrying. A job keeps
-    the *max_attempts* it was enqueued with, but uses the *backoff* of the deployed code. A task that runs longer than
-    *timeout* is interrupted with `TaskTimeout`, and the attempt counts.
-
-    An exception of a class in *cancel_on* ends the job as `Cancel` does, and one in *fail_on* as `Fail` does.
-
-    No attempt starts after the job *expires*. That is a datetime, or a duration from when the job is first due.
-
-    An *atomic* task runs in a transaction on the jobs' database. Its writes and the job's completion commit together.
-
-    With *release_connections*, an async task holds a database connection only during an ORM or ``sync_to_async()``
-    call, a transaction or an iteration. Session state, such as a ``SET`` or an advisory lock, is lost in between.
-    *share_threads* implies that, and also gives up the thread after each call, along with any thread-local state.
-
-    While a live job of the task has the *job_key*, `enqueue` doesn't insert another. *if_exists* selects what it does
-    instead: ``"keep"`` the existing job, ``"replace"`` its call, or raise `JobKeyHeld` (``"error"``). ``"debounce"``
-    replaces the call and postpones the job until *delay* after the last call, but no later than *max_delay* after the
-    first.
-
-    Jobs with the same *order_key* run one at a time, in order. After a dead letter, the order goes on (*on_failure* is
-    ``"continue"``) or waits until the job is requeued or discarded (``"wait"``). *max_running* and *rate_limit*, such
-    as ``"10/s"``, apply to the jobs with the same *limit_key*, or to all jobs of the task if it has none. A key is a
-    string, or a `CallKey` that is evaluated for each call.
-
-    A duration is a number of seconds, a ``timedelta`` or a string such as ``"1h30m"``.
+    Its options are attributes, which `task` describes.
     """
 
     # Whichever decorator builds a task passes templates. Its copies have compiled them, and take literal keys.
@@ -417,11 +392,45 @@ def task(
         @task(queue_name="email", max_attempts=3)
         def send_receipt(order_id: int) -> None: ...
 
-    A key is a template of the call's arguments, such as ``"customer:{customer_id}"``, or a function of them.
-
     Besides JSON, arguments and results may contain UUID, date, datetime, time, timedelta and Decimal values.
 
-    Raise ``InvalidTask`` for invalid options.
+    A duration is a number of seconds, a ``timedelta`` or a string such as ``"1h30m"``. A key is a template of the
+    call's arguments, such as ``"customer:{customer_id}"``, or a function of them.
+
+    :param priority: From -100 to 100. Jobs with a higher priority start first. Default: 0.
+    :param queue_name: One of the backend's ``QUEUES``. Default: ``"default"``.
+    :param backend: An alias in the ``TASKS`` setting. Default: ``"default"``.
+    :param takes_context: Pass a `Context` as the first argument, which must be named ``context``. Default: ``False``.
+    :param max_attempts: How often a job is tried before it becomes a dead letter. A job keeps the value that it was
+        enqueued with. Default: the backend's ``MAX_ATTEMPTS``, or 5.
+    :param backoff: The delay before a retry: a duration, a list of durations of which the last repeats, or a function
+        ``backoff(exception, task_result)`` that returns a duration, or ``None`` to stop retrying. Default: the
+        backend's ``BACKOFF``, or 15 seconds, multiplied by four for each further attempt, up to an hour.
+    :param cancel_on: Exception classes that cancel the job, as `Cancel` does. Default: none.
+    :param fail_on: Exception classes that make the job a dead letter without a retry, as `Fail` does. Default: none.
+    :param timeout: The duration after which the task is interrupted with `TaskTimeout`. The attempt counts.
+        Default: the backend's ``TIMEOUT``, or no limit.
+    :param expires: No attempt starts after this datetime, or this duration after the job is first due. Default: never.
+    :param atomic: Run a synchronous task in a transaction on the jobs' database, so that its writes and the job's
+        completion commit together. Default: ``False``.
+    :param release_connections: Let an async task hold a database connection only during an ORM or ``sync_to_async()``
+        call, a transaction or an iteration. Session state, such as a ``SET`` or an advisory lock, is lost in between.
+        Default: ``False``.
+    :param share_threads: Like *release_connections*, and also give up the thread after each call, along with any
+        thread-local state. Default: ``False``.
+    :param job_key: While a live job of the task has this key, ``enqueue()`` doesn't insert another. Default: none.
+    :param order_key: Jobs with the same key run one at a time, in order. Default: none.
+    :param limit_key: Jobs with the same key share *max_running* and *rate_limit*. Default: all jobs of the task do.
+    :param max_running: How many jobs may run at once, on all workers together. Default: no limit.
+    :param rate_limit: How often jobs may start, such as ``"10/s"``, on all workers together. Default: no limit.
+    :param on_failure: Whether later jobs with the *order_key* of a dead letter ``"continue"``, or ``"wait"`` until it
+        is requeued or discarded. Default: ``"continue"``.
+    :param if_exists: What ``enqueue()`` does if a live job has the *job_key*: ``"keep"`` that job, ``"replace"`` its
+        call, replace and postpone it (``"debounce"``), or raise `JobKeyHeld` (``"error"``). Default: ``"keep"``.
+    :param delay: With ``"debounce"``, the duration from the last call until the job is due. To postpone any other job,
+        write ``using(run_after=...)``. Default: none.
+    :param max_delay: With ``"debounce"``, the longest duration from the first call until the job is due. Default: none.
+    :raises InvalidTask: If an option is invalid.
     """
     if isinstance(takes_context, str):
         message = f"takes_context={takes_context!r} is a string, which counts as {bool(takes_context)}."

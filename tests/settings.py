@@ -109,10 +109,19 @@ if "LOG_HANDLER" in os.environ:
         "handlers": {"project": {"class": f"tests.support.app.log_handlers.{os.environ['LOG_HANDLER']}"}},
         "loggers": {"django_pgqueue": {"handlers": ["project"], "level": "INFO"}},
     }
+if "EMAIL_ADMINS" in os.environ:
+    LOGGING = {
+        "version": 1,
+        "disable_existing_loggers": False,
+        "handlers": {"email": {"class": "tests.support.app.log_handlers.PrintingEmail", "level": "ERROR"}},
+        "loggers": {name: {"handlers": ["email"]} for name in ("django.tasks", "django_tasks")},
+    }
 
 # Options for workers started by tests.
 TASKS["default"]["OPTIONS"] = {
-    name: float(os.environ[name]) for name in ("LEASE_SECONDS", "POLL_SECONDS", "BACKOFF") if name in os.environ
+    name: float(os.environ[name])
+    for name in ("LEASE_SECONDS", "POLL_SECONDS", "BACKOFF", "TIMEOUT")
+    if name in os.environ
 }
 if "BROKER_URL" in os.environ:
     TASKS["default"]["QUEUES"].append("messages")

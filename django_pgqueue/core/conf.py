@@ -33,6 +33,7 @@ MAX_JOB_KEY_LENGTH = 255  # also applies to order, limit and effect keys
 MAX_GROUP_NAME_LENGTH = MAX_TASK_PATH_LENGTH + 8  # a task path or a key, plus a prefix such as "order:"
 MAX_BROKER_NAME_BYTES = 255  # AMQP's limit for exchange names, routing keys and header names
 MAX_ATTEMPTS_LIMIT = 2**31 - 2
+MIN_TIMEOUT_SECONDS, MAX_TIMEOUT_SECONDS = 0.001, 2**31 - 2
 MAX_CAPTURED_LOG_LINES = 10_000
 TOP_LEVEL_OPTIONS = ("MAX_ATTEMPTS", "BACKOFF")  # also read beside BACKEND, as in Django's proposal for retries
 # One day inside the range of datetime, so that both can be converted to any time zone.
@@ -69,6 +70,7 @@ class Options:
     - *capture_log_lines*: how many of a task's last log lines are stored with a failed attempt.
     - *unmasked_names*: names of arguments and keys that look sensitive, but are shown. See `unmasked_names`.
     - *run_schedules*: if false, workers enqueue no scheduled jobs, and no schedule counts as overdue.
+    - *timeout*: the timeout in seconds of tasks that set none. Workers read it when a job runs.
     """
 
     database: str | None = None
@@ -88,6 +90,7 @@ class Options:
     capture_log_lines: int = 0
     unmasked_names: tuple[str, ...] = ()
     run_schedules: bool = True
+    timeout: float | None = None
 
     @classmethod
     def parse(cls, alias: str, options: Mapping[str, Any]) -> "Options":
@@ -171,8 +174,12 @@ def _parse_option(name: str, value: Any) -> Any:
             return parsing.parse_duration(value, label, minimum=1, maximum=86_400)
         case "POLL_SECONDS":
             return parsing.parse_duration(value, label, minimum=0.01, maximum=3_600)
+        case "RETENTION_SECONDS" | "TIMEOUT" if value in (None, "None", "none"):
+            return None
         case "RETENTION_SECONDS":
-            return None if value in (None, "None", "none") else parsing.parse_duration(value, label)
+            return parsing.parse_duration(value, label)
+        case "TIMEOUT":
+            return parsing.parse_duration(value, label, minimum=MIN_TIMEOUT_SECONDS, maximum=MAX_TIMEOUT_SECONDS)
         case "NOTIFY":
             return parsing.parse_choice(value, get_args(Notify), label)
         case "REUSE_CONNECTIONS" | "RUN_SCHEDULES":
@@ -287,6 +294,10 @@ def script_prefix() -> str | None:
 def configured_loggers() -> set[str]:
     """Return the names of the loggers in the project's LOGGING setting."""
     return set(settings.LOGGING.get("loggers", ())) if isinstance(settings.LOGGING, dict) else set()
+
+
+def is_debug() -> bool:
+    return bool(settings.DEBUG)
 
 
 def uses_time_zones() -> bool:

@@ -248,7 +248,9 @@ def _if_exists_problem(task: Any) -> str | None:
         return f"if_exists must be {', '.join(map(repr, IF_EXISTS))}, not {task.if_exists!r}"
     delays = (task.delay, task.max_delay)
     if task.if_exists != "debounce":
-        return None if delays == (None, None) else "delay and max_delay require if_exists='debounce'"
+        if delays == (None, None):
+            return None
+        return "delay and max_delay require if_exists='debounce'. To run a job later, write using(run_after=...)"
     if None in delays:
         return "if_exists='debounce' needs a delay and a max_delay, such as delay=30, max_delay=300"
     try:

@@ -314,6 +314,8 @@ def outcome_for_error(
     if isinstance(error, Snooze) and job.snoozes < MAX_SNOOZES:
         return Snoozed(job.claim, _snooze_seconds(job, error))
     record = ErrorRecord.of(error) if error is group else _record_of_member(error, group)
+    if mistake := _delay_mistake(error):
+        record = replace(record, message=errors.truncate(f"{record.message}. {mistake}", MAX_MESSAGE_CHARS))
     if isinstance(error, Hold):
         return Held(job.claim, record.message, error.effect)
     if isinstance(error, Unavailable):
@@ -323,7 +325,7 @@ def outcome_for_error(
     if issubclass(decision, Cancel):
         return Cancelled(job.claim, record)
     if not issubclass(decision, Fail | Snooze) and job.attempts < job.max_attempts:
-        delay = _retry_seconds(job, error, rule, task_result)
+        delay = default_delay(job.attempts) if mistake else _retry_seconds(job, error, rule, task_result)
         if delay is not None:
             return Retried(job.claim, delay, record, attempt_outcome)
     return Failed(job.claim, record, attempt_outcome)
@@ -363,6 +365,16 @@ def _mapped_class(error: BaseException, options: TaskOptions) -> type[BaseExcept
     return type(error)
 
 
+def _delay_mistake(error: BaseException) -> str:
+    """Return what is wrong with the delay if *error* is a `Retry` with an invalid one, and otherwise ""."""
+    try:
+        if isinstance(error, Retry) and error.delay is not None:
+            seconds_until(error.delay)
+    except Exception as invalid:  # the delay can be any object, and a subclass may have none
+        return f"{errors.format_message(invalid)} To give a reason, write Retry(reason=...)."
+    return ""
+
+
 def _retry_seconds(
     job: ClaimedJob, error: BaseException, rule: Backoff | None, task_result: Callable[[], Any]
 ) -> float | None:
@@ -380,7 +392,8 @@ def _snooze_seconds(job: ClaimedJob, snooze: Snooze) -> float:
         return seconds_until(snooze.delay)
     except ValueError as error:
         logger.error(
-            "Job %s (%s) has an invalid snooze delay %r. %s Using the default delay.",
+            "Job %s (%s) has an invalid snooze delay %r. %s Using the default delay. To give a reason, write "
+            "Snooze(delay, reason=...).",
             job.id,
             job.task_path,
             snooze.delay,
@@ -389,13 +402,33 @@ def _snooze_seconds(job: ClaimedJob, snooze: Snooze) -> float:
         return default_delay(1)
 
 
-def log(job: ClaimedJob, outcome: Outcome, ran_seconds: float, error: BaseException | None) -> None:
-    """Log the committed *outcome* of an attempt of *job*. *error* is the exception that ended the attempt, if any."""
+_is_in_development = False
+
+
+def log_for_development() -> None:
+    """From now on, log successes at INFO, and give the records of retries the attribute ``retry_traceback``."""
+    global _is_in_development
+    _is_in_development = True
+
+
+def success_log_level() -> int:
+    return logging.INFO if _is_in_development else logging.DEBUG
+
+
+def log(job: ClaimedJob, outcome: Outcome, ran_seconds: float, error: BaseException | None, location: str = "") -> None:
+    """
+    Log the committed *outcome* of an attempt of *job*.
+
+    *error* is the exception that ended the attempt, if any. For a retry, *location* is the file and line of its cause.
+    """
     extra = {"job_id": job.id, "task_path": job.task_path, "queue_name": job.queue_name, "attempt": job.attempts}
     match outcome:
         case Succeeded():
-            logger.debug("Job %s (%s) done in %.3f s.", job.id, job.task_path, ran_seconds, extra=extra)
+            level = success_log_level()
+            logger.log(level, "Job %s (%s) done in %.3f s.", job.id, job.task_path, ran_seconds, extra=extra)
         case Retried(error=record, delay_seconds=delay):
+            if _is_in_development:  # not as exc_info, which error trackers would report
+                extra["retry_traceback"] = record.traceback
             logger.warning(
                 "Job %s (%s) failed on attempt %s of %s and will be retried in %.1f s: %s",
                 job.id,
@@ -403,7 +436,7 @@ def log(job: ClaimedJob, outcome: Outcome, ran_seconds: float, error: BaseExcept
                 job.attempts,
                 job.max_attempts,
                 delay,
-                record.summary,
+                f"{record.summary} (at {location})" if location else record.summary,
                 extra=extra,
             )
         case Failed(error=record):
@@ -428,14 +461,14 @@ def log(job: ClaimedJob, outcome: Outcome, ran_seconds: float, error: BaseExcept
             logger.info("Job %s (%s) expired before it could start.", job.id, job.task_path, extra=extra)
         case Released(reason=reason) if isinstance(error, Unavailable):  # the supervisor logs one warning per outage
             logger.debug("Job %s (%s) is postponed by an outage: %s", job.id, job.task_path, reason, extra=extra)
-        case Released(started=False, delay_seconds=delay) if error is not None:
+        case Released(started=False, delay_seconds=delay, reason=reason) if error is not None:
             logger.log(
                 _unknown_task_log_level(job.task_path),
                 "Job %s (%s) cannot run on this worker and is postponed for %.0f s: %s",
                 job.id,
                 job.task_path,
                 delay,
-                error,
+                reason or error,
                 extra=extra,
             )
         case Released(started=True, reason=reason) if reason:

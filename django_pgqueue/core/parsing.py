@@ -13,6 +13,7 @@ from contextlib import suppress
 from datetime import UTC, timedelta
 from decimal import Decimal
 from difflib import get_close_matches
+from fractions import Fraction
 from functools import cache
 from numbers import Real
 from typing import Any, TypeVar
@@ -90,12 +91,23 @@ def _sum_of_units(text: str) -> float | None:
 
 def parse_rate(value: object, name: str = "The rate") -> tuple[int, float]:
     """Return the count and the period in seconds of ``"10/s"``, ``"100/hour"``, ``"5/10s"`` or ``"3 per day"``."""
-    if found := re.fullmatch(r"(\d+)\s*(?:/|per\s)\s*(.+)", _short_text(value).lower()):
-        count, period = int(found[1]), found[2]
+    if found := re.fullmatch(rf"{_NUMBER}\s*(?:/|per\s)\s*(.+)", _short_text(value).lower()):
+        count, period = Fraction(found[1]), found[2]
         seconds = _sum_of_units(f"1{period}" if period.isalpha() else period)
         if count and seconds:
-            return count, seconds
+            if "." not in found[1]:
+                return int(count), seconds
+            raise ValueError(
+                f"{_invalid(name, 'a whole number and a period', value)} {_whole_rate_hint(count, period, seconds)}"
+            )
     raise _invalid(name, "a number and a period, such as '10/s', '100/hour' or '5/10s'", value)
+
+
+def _whole_rate_hint(count: Fraction, period: str, seconds: float) -> str:
+    """Suggest a rate without a decimal point that is no faster than *count* per *period*, which lasts *seconds*."""
+    if count < 1:
+        return f"Use a longer period, as in '1/{math.ceil(seconds / count)}s'."
+    return f"Write '{int(count)}/{period}', or apply int() to a computed number."
 
 
 def parse_size(

@@ -18,11 +18,12 @@ from django_pgqueue.compat import Task, TaskResult
 from . import hints, keys, serialization, typed_values
 from .backoff import Backoff, is_backoff, seconds
 from .conf import (
-    MAX_ATTEMPTS_LIMIT,
     MAX_DATETIME,
     MAX_QUEUE_NAME_LENGTH,
     MAX_TASK_PATH_LENGTH,
+    MAX_TIMEOUT_SECONDS,
     MIN_DATETIME,
+    MIN_TIMEOUT_SECONDS,
     is_attempt_count,
     is_queue_name,
     max_json_bytes,
@@ -39,14 +40,13 @@ OnDependencyFailure = Literal["wait", "cancel", "run"]
 
 MAX_DEPENDENCIES = 100_000  # of one job
 MIN_SECONDS = 0.001
-MAX_TIMEOUT_SECONDS = MAX_ATTEMPTS_LIMIT
 
 _BOOLEANS = ("atomic", "release_connections", "share_threads")
 
 
 @dataclass(frozen=True, kw_only=True)
 class TaskOptions:
-    """The fields that `Task` adds to Django's class, where they are documented. Read them with `options_of`."""
+    """The fields that `Task` adds to Django's class. `tasks.task` documents them. Read them with `options_of`."""
 
     max_attempts: int | None = None
     backoff: Backoff | None = None
@@ -75,6 +75,7 @@ class TaskOptions:
     keeps_types: bool = False
 
     polls_cancelled: ClassVar[bool] = True  # if it takes a context, it may be checking ``context.cancelled``
+    uses_default_timeout: ClassVar[bool] = True  # whether the backend's TIMEOUT applies if *timeout* is None
 
     @property
     def expires_seconds(self) -> float | None:
@@ -102,6 +103,12 @@ class TaskWithOptions(TaskOptions, Task):
 def options_of(task: object) -> TaskOptions:
     """Return the options of *task*, which may be of Django's class or another backend's."""
     return task if isinstance(task, TaskOptions) else cast(TaskOptions, _ForeignOptions(task))
+
+
+def effective_timeout(task: object, default: float | None) -> float | None:
+    """Return the timeout of *task* in seconds, given its backend's *default*."""
+    options = options_of(task)
+    return default if options.timeout is None and options.uses_default_timeout else options.timeout
 
 
 class _ForeignOptions:
@@ -142,7 +149,7 @@ def parse(task: TaskWithOptions) -> dict[str, Any]:
     if isinstance(task.backoff, list):
         values["backoff"] = tuple(task.backoff)  # tasks are hashable
     if given("timeout"):
-        timeout = parse_duration(task.timeout, "timeout", minimum=MIN_SECONDS, maximum=MAX_TIMEOUT_SECONDS)
+        timeout = parse_duration(task.timeout, "timeout", minimum=MIN_TIMEOUT_SECONDS, maximum=MAX_TIMEOUT_SECONDS)
         values["timeout"] = int(timeout) if timeout.is_integer() else timeout
     if given("expires") and not isinstance(task.expires, datetime):
         values["expires"] = _parse_offset(task.expires, "expires", MIN_SECONDS)

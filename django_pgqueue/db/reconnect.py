@@ -4,6 +4,7 @@ import logging
 import random
 import re
 import time
+import weakref
 
 import psycopg
 from django.db import DEFAULT_DB_ALIAS
@@ -32,8 +33,8 @@ REJECTED_CREDENTIALS = re.compile(
 MAX_REJECTIONS = 5  # in a row, because an external authentication service can fail briefly
 
 SCHEMA_HINT = (
-    " If a connection_created receiver sets the schema, set it in DATABASES instead: 'OPTIONS': {'options': "
-    "'-c search_path=...'}. A worker's own connections do not send that signal."
+    " If you already have, and a connection_created receiver sets the schema, set it in DATABASES instead: 'OPTIONS': "
+    "{'options': '-c search_path=...'}. A worker's own connections do not send that signal."
 )
 PRIVILEGES_HINT = (
     "A worker needs SELECT, INSERT, UPDATE and DELETE on all tables whose names begin with django_pgqueue_, and USAGE "
@@ -89,6 +90,8 @@ class Stall:
             self._warn_at = now + WARNING_INTERVAL_SECONDS
             # The detail of a database error may quote a row, with its secrets.
             text = cause if isinstance(cause, str) else cause.diag.message_primary or " ".join(str(cause).split())
+            if not isinstance(cause, str) and is_schema_missing(cause):
+                text = describe(cause)
             logger.warning("This process has been unable to %s for %.0f s: %s", self._action, now - self._since, text)
 
     def recovered(self) -> None:
@@ -121,13 +124,24 @@ def describe(error: BaseException) -> str:
     text = " ".join(str(error).split())
     if is_schema_missing(error):
         command = getattr(error, "__notes__", ["manage.py migrate"])[0]
-        hint = SCHEMA_HINT if connection_created.has_listeners() else ""
-        return f"The job tables are not ready ({text}). Run '{command}'.{hint}"
+        hint = SCHEMA_HINT if _has_connection_receivers() else ""
+        missing = str(error).partition("\n")[0]  # the other lines quote the statement
+        return f"The job tables are not ready ({missing}). Run '{command}'.{hint}"
     if is_privilege_missing(error):
         return f"The database role is missing a privilege ({text}). {PRIVILEGES_HINT}"
     if isinstance(error, UNAVAILABLE_ERRORS):
         return f"The database is not available ({text})."
     return f"Unexpected error during a database operation ({type(error).__name__}: {text})."
+
+
+def _has_connection_receivers() -> bool:
+    """Whether ``connection_created`` has receivers besides those of Django and this package, which set no schema."""
+    for _key, reference, *_ in connection_created.receivers:
+        receiver = reference() if isinstance(reference, weakref.ref) else reference
+        module = getattr(receiver, "__module__", None) or ""
+        if receiver is not None and not module.startswith(("django.", "django_pgqueue.")):
+            return True
+    return False
 
 
 def migrate_command(alias: str) -> str:

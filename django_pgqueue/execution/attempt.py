@@ -40,7 +40,7 @@ from django_pgqueue.compat import (
     task_finished,
     task_started,
 )
-from django_pgqueue.core import outcomes, serialization
+from django_pgqueue.core import locations, outcomes, serialization
 from django_pgqueue.core.backends import ConfiguredBackend, our_backends
 from django_pgqueue.core.backoff import Backoff, unknown_task_delay
 from django_pgqueue.core.context import Context, JobChanges
@@ -57,7 +57,7 @@ from django_pgqueue.core.outcomes import (
     Retried,
     Succeeded,
 )
-from django_pgqueue.core.task_options import options_of
+from django_pgqueue.core.task_options import effective_timeout, options_of
 from django_pgqueue.db.claim import EarlierAttempt
 from django_pgqueue.exceptions import DECISIONS, Interruption, TaskTimeout, UnstorableResult
 from django_pgqueue.tasks import MAX_TIMEOUT_SECONDS, rerouted
@@ -212,7 +212,8 @@ def _steps(job: ClaimedJob, backoff: Backoff | None, earlier: Sequence[EarlierAt
             task = registry.find(job.task_path)
         except registry.UnknownTask as error:
             # During a deploy, another worker may already have the task, and this one will soon.
-            outcome = Released(job.claim, unknown_task_delay(job.releases), reason=ErrorRecord.of(error).summary)
+            reason = f"{ErrorRecord.of(error).summary.rstrip('.')}. If the task is new, restart the worker."
+            outcome = Released(job.claim, unknown_task_delay(job.releases), reason=reason)
             return FinishedAttempt(job, outcome, None, error, 0.0)
     try:
         args, kwargs = serialization.decode_call(job.args, job.kwargs, job.arg_types)
@@ -237,6 +238,11 @@ def _steps(job: ClaimedJob, backoff: Backoff | None, earlier: Sequence[EarlierAt
 def is_awaitable(task: Task, backend: str) -> bool:
     """Return whether *task* is async, and so is all middleware of the *backend* with this alias."""
     return is_async(task.func) and not middleware.only_synchronous(_backend(backend).settings.middleware)
+
+
+def timeout_of(task: Task, backend: str) -> float | None:
+    """Return the timeout of *task* in seconds: its own, or the default of the *backend* with this alias."""
+    return effective_timeout(task, _backend(backend).settings.timeout)
 
 
 @cache
@@ -477,8 +483,11 @@ class RunningAttempt:
 
     def _as_timeout(self, error: BaseException) -> TaskTimeout:
         """Return a `TaskTimeout` that states the time limit, and either replaces *error* or is caused by it."""
-        seconds = options_of(self.task).timeout or 0
-        timeout = TaskTimeout(f"The task ran for longer than its timeout of {seconds:.10g} s.")
+        seconds = timeout_of(self.task, self.job.backend) or 0
+        message = f"The task ran for longer than its timeout of {seconds:.10g} s."
+        if seconds and options_of(self.task).timeout is None:
+            message += " That is the backend's TIMEOUT, which @task(timeout=...) overrides."
+        timeout = TaskTimeout(message)
         if isinstance(error, TaskTimeout):
             timeout.__traceback__, timeout.__cause__ = error.__traceback__, error.__cause__
         else:
@@ -504,12 +513,21 @@ def _interruption_behind(error: BaseException, reason: type[Interruption] | None
 
 def should_report_success() -> bool:
     """Return whether `log` or `send_task_finished` would have any effect for a successful attempt."""
-    return logger.isEnabledFor(logging.DEBUG) or should_send(task_finished, logging.INFO)
+    return logger.isEnabledFor(outcomes.success_log_level()) or should_send(task_finished, logging.INFO)
 
 
 def log(attempted: FinishedAttempt, written: Outcome) -> None:
     """Log a finished attempt. *written* is the outcome that was committed."""
-    outcomes.log(attempted.job, written, attempted.seconds, attempted.error)
+    location = _location_of_error(attempted) if isinstance(written, Retried) else ""
+    outcomes.log(attempted.job, written, attempted.seconds, attempted.error, location)
+
+
+def _location_of_error(attempted: FinishedAttempt) -> str:
+    if attempted.running is None or attempted.error is None:
+        return ""
+    task = attempted.running.task
+    error = outcomes.deciding_error(attempted.error, options_of(task))
+    return locations.of_error(error, task.module_path) or locations.of_function(task.func)
 
 
 def send_task_finished(attempted: FinishedAttempt, written: Outcome) -> None:

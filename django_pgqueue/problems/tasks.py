@@ -7,8 +7,9 @@ from django.utils import timezone
 from django.utils.translation import gettext, ngettext
 
 from django_pgqueue import registry
+from django_pgqueue.core.backends import our_backends
 from django_pgqueue.core.formatting import AtLeast, capped, format_count, format_duration
-from django_pgqueue.core.task_options import options_of
+from django_pgqueue.core.task_options import effective_timeout
 from django_pgqueue.core.text import manage_command
 from django_pgqueue.db.health import COUNT_LIMIT, FailingTask, JobOfUnknownTask, LongJob
 
@@ -50,7 +51,7 @@ def _format_time(timestamp: datetime) -> str:
 def long_jobs(jobs: Sequence[LongJob]) -> Iterator[Problem]:
     """Yield a problem for each of *jobs* whose task has no timeout that allows its run time."""
     for job in jobs:
-        if job.seconds <= _timeout_of(job.task_path):
+        if job.seconds <= _allowed_seconds(job):
             continue
         text = gettext("Job %(job)s (%(task)s) has been running for %(time)s.") % {
             "job": job.id,
@@ -67,9 +68,10 @@ def long_jobs(jobs: Sequence[LongJob]) -> Iterator[Problem]:
         yield Problem("long_job", Severity.WARNING, text, remedy, jobs_page(status="running", task=job.task_path))
 
 
-def _timeout_of(task_path: str) -> float:
+def _allowed_seconds(job: LongJob) -> float:
+    default = next((each.settings.timeout for each in our_backends() if each.alias == job.backend), None)
     try:
-        return options_of(registry.find(task_path)).timeout or 0
+        return effective_timeout(registry.find(job.task_path), default) or 0
     except registry.UnknownTask:
         return 0
 

@@ -16,7 +16,8 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 
 from django_pgqueue.compat import FRAMEWORK_LOGGER
-from django_pgqueue.core.conf import configured_loggers
+from django_pgqueue.core.conf import configured_loggers, is_debug
+from django_pgqueue.core.outcomes import log_for_development
 from django_pgqueue.core.text import escape_line, escape_lines
 from django_pgqueue.execution.current import current
 from django_pgqueue.logs import JobFilter
@@ -35,6 +36,8 @@ def configure_logging(level: int) -> None:
     """
     Send the package's log to standard error at *level*, unless the LOGGING setting already configures it.
 
+    With DEBUG, that log also has a line for each success, and the traceback of each retry.
+
     Records of other loggers that have no handler, such as those of tasks, are written in the same format.
     """
     # By default LOGGING disables existing loggers, and in a child this one exists before Django is set up.
@@ -43,6 +46,8 @@ def configure_logging(level: int) -> None:
         logger.setLevel(level)
     if not logger.hasHandlers():
         logger.addHandler(_with_default_format(logging.StreamHandler()))
+        if is_debug():
+            log_for_development()
     if logging.lastResort is not None:
         _with_default_format(logging.lastResort).setLevel(min(level, logging.WARNING))
     if level > logging.DEBUG:
@@ -67,8 +72,11 @@ class _Formatter(logging.Formatter):
         return escape_line(super().formatMessage(record))
 
     def format(self, record: logging.LogRecord) -> str:
+        text = super().format(record)
+        if traceback := getattr(record, "retry_traceback", ""):
+            text += f"\n{traceback.rstrip()}"
         # Indent tracebacks, so that a line in an exception message cannot be mistaken for another record.
-        return escape_lines(super().format(record)).replace("\n", "\n  ")
+        return escape_lines(text).replace("\n", "\n  ")
 
 
 def _escape(record: logging.LogRecord) -> None:
@@ -85,10 +93,14 @@ def _escape(record: logging.LogRecord) -> None:
         value = getattr(record, name, None)
         if isinstance(value, str):
             setattr(record, name, escape_line(value))
-    if record.exc_info:
+    if record.exc_info and _reaches_other_formatter(record):  # ours escapes the traceback itself
         text = logging.Formatter().formatException(record.exc_info)
         if escape_lines(text) != text:
             record.exc_text = escape_lines(text)  # formatters use this instead of formatting exc_info again
+
+
+def _reaches_other_formatter(record: logging.LogRecord) -> bool:
+    return any(not isinstance(handler.formatter, _Formatter) for handler in handlers_of(record.name))
 
 
 class LogWriter(logging.Filter):
@@ -178,12 +190,13 @@ class LogWriter(logging.Filter):
         for function, *arguments in self._thread.drain():
             with suppress(BaseException):
                 function(*arguments)
-        for handler in _handlers():
+        for handler in handlers_of(*LOGGERS):
             handler.createLock()  # logging.shutdown() would wait for the old lock, which the blocked thread holds
 
 
-def _handlers() -> Iterator[logging.Handler]:
-    for name in LOGGERS:
+def handlers_of(*names: str) -> Iterator[logging.Handler]:
+    """Yield the handlers that the records of the loggers with these *names* reach."""
+    for name in names:
         each: logging.Logger | None = logging.getLogger(name)
         while each is not None:
             yield from each.handlers

@@ -6,6 +6,7 @@ import traceback
 import pytest
 
 from django_pgqueue.admin import tracebacks
+from django_pgqueue.core.locations import is_project_file
 from tests.support.admin_pages import make_attempt, make_job, page_of, text_of
 
 TRACEBACK = """\
@@ -84,7 +85,7 @@ def test_no_character_is_lost(text):
     ],
 )
 def test_is_own_file_excludes_stdlib_and_packages(path, is_own):
-    assert tracebacks.is_own_file(path) == is_own
+    assert is_project_file(path) == is_own
 
 
 def test_exception_groups_are_parsed():

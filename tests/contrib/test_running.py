@@ -7,6 +7,7 @@ from celery import chord
 from celery.exceptions import TaskRevokedError, WorkerLostError
 
 from django_pgqueue import registry
+from django_pgqueue.core.task_options import effective_timeout
 from django_pgqueue.models import Job
 from django_pgqueue.testing import run_jobs
 from tests.support.app.models import Mark
@@ -65,6 +66,18 @@ def test_polling_is_not_limited_by_the_queues_snoozes(monkeypatch):
     run_jobs()
 
     assert (job_of(result).status, result.get(timeout=1)) == ("done", 7)
+
+
+def test_the_backends_default_timeout_does_not_apply():
+    assert effective_timeout(registry.find(f"celery:{TASKS}.add"), 60) is None
+
+
+def test_the_line_of_a_retry_names_the_tasks_file(caplog):
+    tasks.with_hooks.delay(1)
+
+    run_jobs()
+
+    assert f"(at {tasks.__file__}:" in caplog.text
 
 
 def test_a_retry_after_an_error_is_a_failed_attempt():

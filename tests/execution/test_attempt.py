@@ -163,7 +163,7 @@ def test_retry_with_invalid_delay_uses_the_default(caplog, delay):
 
     assert ran.status == READY
     assert 15 <= retry_delay_of(ran) <= 18
-    assert "The backoff function of tests.support.app.tasks.act failed. Using the default delay." in caplog.text
+    assert "A delay must be seconds" in caplog.text
 
 
 def test_fail_creates_a_dead_letter_immediately():
@@ -874,7 +874,7 @@ def test_retry_is_logged_as_a_one_line_warning(caplog):
     assert text.startswith(
         f"Job {ran.id} (tests.support.app.tasks.act) failed on attempt 1 of 5 and will be retried in 1"
     )
-    assert text.endswith(": ValueError: two lines")
+    assert f": ValueError: two lines (at {__file__}:" in text
 
 
 def test_final_failure_is_logged_as_error_with_traceback(caplog):

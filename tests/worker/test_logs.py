@@ -5,13 +5,16 @@ import logging
 import os
 import signal
 import threading
+import traceback
+from io import StringIO
+from unittest.mock import patch
 
 import pytest
 
 from django_pgqueue.worker import threads
 from django_pgqueue.worker.child.schedule_sync import ScheduleSync
 from django_pgqueue.worker.child.supervisor_link import CommandReader
-from django_pgqueue.worker.logs import LogWriter
+from django_pgqueue.worker.logs import LogWriter, _with_default_format
 from django_pgqueue.worker.maintenance.loop import MaintenanceThread
 from django_pgqueue.worker.slots.stopping.interrupter import Interrupter
 from django_pgqueue.worker.supervisor.listener import Listener
@@ -69,6 +72,18 @@ def test_only_the_log_thread_calls_handlers(add, name):
 
     assert handler.messages == [f"a line of {name}"]
     assert handler.threads == {"pgqueue-log"}
+
+
+def test_the_default_handler_formats_a_traceback_once_and_escapes_it(monkeypatch):
+    console = StringIO()
+    monkeypatch.setattr(logger, "handlers", [_with_default_format(logging.StreamHandler(console))])
+    monkeypatch.setattr(logger, "propagate", False)
+
+    with patch("traceback.print_exception", wraps=traceback.print_exception) as printed, LogWriter().writing():
+        logger.error("failed", exc_info=ValueError("\x1b[2J"))
+
+    assert printed.call_count == 1
+    assert console.getvalue().endswith("failed\n  ValueError: \\x1b[2J\n")
 
 
 def test_records_go_to_stderr_when_a_handler_or_filter_raises(add, capfd):

@@ -313,7 +313,8 @@ class TestDeploying:
         before = start_worker(BEFORE_THE_DEPLOY="1").wait_ready()
         added_since.enqueue_many([[f"{number}"] for number in range(20)])
         reason = (
-            "UnknownTask: 'tests.support.app.worker_tasks.added_since' does not exist: its module has no such task."
+            "UnknownTask: 'tests.support.app.worker_tasks.added_since' does not exist: its module has no such task. "
+            "If the task is new, restart the worker."
         )
         wait_until(lambda: Job.objects.filter(last_error=reason).count() == 20, "all to have been met")
         assert set(Job.objects.values_list("status", "attempts")) == {("pending", 0)}

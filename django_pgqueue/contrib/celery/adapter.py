@@ -22,6 +22,7 @@ class CeleryTask(Task):
     celery_name: str
 
     polls_cancelled = False  # Celery tasks don't see the context, so there is no reason to wait before interrupting
+    uses_default_timeout = False  # Celery has its own setting, task_time_limit
 
     @property
     def module_path(self) -> str:

@@ -23,6 +23,7 @@ from django_pgqueue.models import Job
 from django_pgqueue.models.calls import Call, call_of, format_value, with_json_text
 from django_pgqueue.monitoring.wait_reasons import wait_reason
 from django_pgqueue.signals import worker_process_started
+from django_pgqueue.worker import error_email
 from django_pgqueue.worker.logs import configure_logging
 
 from .base import Invocation, add_operator, add_subcommand, job_id
@@ -63,6 +64,7 @@ def run(command: Invocation) -> None:
 def _run_like_a_worker(command: Invocation, job: Job) -> Report:
     backend = command.backend
     configure_logging(logging.INFO)
+    error_email.include_tracebacks(backend.database)
     translation.deactivate()  # the command has no language, whereas a worker has the project's
     startup.restore()
     registry.import_task_modules()  # they may connect receivers

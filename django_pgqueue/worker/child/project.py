@@ -49,6 +49,9 @@ def set_up_project(
     _import_optional_packages(config)
     _adapt_databases(config)
     configure_logging(config.log_level)
+    from django_pgqueue.worker import error_email  # it imports the models
+
+    error_email.include_tracebacks(config.database)
     if handover is not None:
         logger.info("This child was started through the project's launcher. Without it, %s.", handover.reason)
     if project and (differences := project.differences()):

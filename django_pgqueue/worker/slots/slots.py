@@ -478,8 +478,8 @@ class _SlotExecutor(attempt.Executor):
         job.polls_cancelled = task.takes_context and options.polls_cancelled
         assert job.resources is not None
         job.resources.call = job.call = call
-        if options.timeout is not None:
-            self._slots.set_deadline(job, clock.now() + options.timeout)
+        if (timeout := attempt.timeout_of(task, job.row.backend)) is not None:
+            self._slots.set_deadline(job, clock.now() + timeout)
 
 
 class _Place(Enum):

@@ -1,9 +1,11 @@
-"""Log handlers that misbehave."""
+"""Log handlers for workers, most of which misbehave."""
 
 import fcntl
 import logging
 import os
 from pathlib import Path
+
+from django.utils.log import AdminEmailHandler
 
 
 class Refusing(logging.StreamHandler):
@@ -21,3 +23,8 @@ class Waiting(logging.StreamHandler):
         with Path(os.environ["LOG_LOCK"]).open() as file:
             fcntl.flock(file, fcntl.LOCK_SH)
         super().emit(record)
+
+
+class PrintingEmail(AdminEmailHandler):
+    def send_mail(self, subject, message, *args, **kwargs):
+        os.write(1, f"email: {message[:2_000]!r}\n".encode())

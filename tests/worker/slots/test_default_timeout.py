@@ -1,0 +1,50 @@
+"""The backend's option TIMEOUT."""
+
+from math import inf
+
+import pytest
+
+from django_pgqueue.core import clock
+from django_pgqueue.core.conf import Options, problems
+from django_pgqueue.db.health import LongJob
+from django_pgqueue.problems.tasks import long_jobs
+from tests.support.app import tasks
+from tests.support.helpers import backend
+from tests.support.slots import ended, submit
+
+HOUR = 3_600
+
+
+@pytest.mark.parametrize(("value", "seconds"), [("10m", 600), (0.5, 0.5), (None, None), ("None", None), ("", None)])
+def test_it_is_a_duration_or_none(value, seconds):
+    assert Options.parse("default", {"TIMEOUT": value}).timeout == seconds
+
+
+@pytest.mark.parametrize("value", [0, -1, inf, True, "soon"])
+def test_other_values_are_refused(value):
+    [problem] = problems({"TIMEOUT": value})
+
+    assert problem.startswith("'TIMEOUT' must be")
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize(
+    ("default", "own", "hours"), [(None, None, []), ("2h", None, [2]), ("2h", "1h", [1]), ("2h", "9h", [9])]
+)
+def test_it_applies_only_to_a_task_without_its_own(make_slots, settings, default, own, hours):
+    settings.TASKS = {"default": backend("default", TIMEOUT=default)}
+    slots, deadlines = make_slots(1), []
+    slots.on_deadline = deadlines.append
+
+    ended(submit(slots, lambda: None, tasks.act.using(timeout=own)))
+
+    assert [round((deadline - clock.now()) / HOUR) for deadline in deadlines] == hours
+
+
+@pytest.mark.parametrize(("hours", "count"), [(1, 0), (3, 1)])
+def test_a_job_within_it_is_not_reported_as_long(settings, hours, count):
+    settings.TASKS = {"default": backend("default", TIMEOUT="2h")}
+
+    found = list(long_jobs([LongJob(1, tasks.add.module_path, hours * HOUR, "default")]))
+
+    assert len(found) == count
