@@ -196,9 +196,9 @@ class AttemptResources:
         stop, reason = self.stop, self._interruption
         if reason is None:
             return
-        if stop is not None:
-            stop.raise_here()
-        raise reason
+        if stop is None:
+            raise reason
+        stop.raise_here()
 
     # ---- giving up
 

@@ -431,12 +431,32 @@ def test_a_short_query_that_a_running_call_makes_after_the_interruption_complete
         assert is_inside.wait(PATIENCE_SECONDS)
         job.interrupt(TaskTimeout)
         wait_until(lambda: job.call.reason)
+        job.stop.poll()
         may_continue.set()
         wait_for_lock()
         job.stop.poll()
 
     ended(job)
     assert seen
+
+
+def test_a_call_is_not_interrupted_again_while_it_cleans_up(make_slots):
+    seen = []
+
+    def call():
+        try:
+            here("SELECT pg_sleep(600)")
+        finally:
+            wait_until(lambda: job.call.reason)
+            job.resources.raise_interruption()  # As a wait for a connection or a quota does.
+            seen.append("cleaned")
+
+    job = submit_on(make_slots(2), "to_thread", call)
+    wait_for_sleeper()
+
+    time_out(job)
+
+    assert seen == ["cleaned"]
 
 
 def test_a_soft_timeout_leaves_the_cleanup_after_an_interruption_alone(make_slots):

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from enum import Enum, auto
 from math import inf
-from typing import Any, NoReturn
+from typing import Any
 
 from django_pgqueue.core import clock
 from django_pgqueue.exceptions import Interruption
@@ -198,12 +198,13 @@ class AttemptStop:
 
     # ---- in the attempt's threads
 
-    def raise_here(self) -> NoReturn:
-        """Raise the interruption in the calling thread, and leave it time to clean up."""
-        for call in self._calls():
-            if call.thread is threading.current_thread():
-                call.raise_here(self._reason)
-        raise self._reason
+    def raise_here(self) -> None:
+        """Raise the interruption in the calling thread, unless its call has had it and is cleaning up."""
+        call = next((each for each in self._calls() if each.thread is threading.current_thread()), None)
+        if call is None:
+            raise self._reason
+        if not call.is_cleaning_up:
+            call.raise_here(self._reason)
 
     @property
     def must_wait(self) -> bool:
