@@ -261,9 +261,10 @@ def test_a_program_is_left_running_if_no_exception_can_be_sent(make_slots, handl
     job.interrupt(TaskTimeout)
     job.stop.poll()
 
+    was_ended = slots.is_suspect
     started[0].kill()
     ended(job)
-    assert started[0].returncode == -9
+    assert (was_ended, started[0].returncode) == (False, -9)
 
 
 @pytest.mark.parametrize("route", ["sync_to_async", "own pool"])
@@ -397,6 +398,39 @@ def test_a_queued_record_is_written(make_slots, place):
     time_out(job)
 
     assert Effect.objects.get().status == "happened"
+
+
+@pytest.mark.parametrize("obstacle", ["blocked loop", "all tasks cancelled"])
+def test_a_queued_record_does_not_depend_on_its_coroutine(make_slots, obstacle):
+    is_queued, is_recorded = threading.Event(), threading.Event()
+
+    async def work():
+        has_happened, busy = asyncio.Event(), []
+
+        async def charge():
+            busy.append(asyncio.ensure_future(sync_to_async(here)("SELECT pg_sleep(600)")))
+            has_happened.set()
+
+        effect = asyncio.ensure_future(aonce("charge", charge))
+        await has_happened.wait()
+        await asyncio.to_thread(wait_for_sleeper)
+        if obstacle == "all tasks cancelled":  # As when asyncio.run() ends.
+            for task in asyncio.all_tasks() - {asyncio.current_task()}:
+                task.cancel()
+            await asyncio.wait(busy)
+        is_queued.set()
+        if obstacle == "blocked loop":
+            is_recorded.wait(2 * PATIENCE_SECONDS)
+        await effect
+
+    job = submit(make_slots(2), work, tasks.act_async)
+    assert is_queued.wait(PATIENCE_SECONDS)
+
+    job.interrupt(TaskTimeout)
+
+    wait_until(Effect.objects.filter(status="happened").exists)
+    is_recorded.set()
+    stopped(job)
 
 
 @pytest.mark.parametrize("route", ["sync_to_async", "own pool"])
