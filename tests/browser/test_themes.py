@@ -22,7 +22,9 @@ from tests.support.schedules import SchedulingWorker
 
 PACKAGES = ("django-unfold", "django-jazzmin==4.*", "django-grappelli==5.*")
 APP = "/admin/django_pgqueue/"
-WIDTH = 1440
+WIDTH, PHONE_WIDTH = 1440, 390
+PHONE_PAGES = ("jobs", "failed-jobs", "confirm")
+TITLES = {"confirm": "Requeue jobs", "dead-letters": "Dead letters by cause", "tasks": "Tasks"}
 CLIPPED_BUTTONS = """
 [...document.querySelectorAll(".pgqueue-button")]
     .filter(button => button.scrollWidth > button.clientWidth).map(button => button.textContent)
@@ -70,6 +72,19 @@ def test_every_page_is_usable(page, theme, shop, screenshot):
         for part in page.locator(".pgqueue-module, .pgqueue-form, .pgqueue-toolbar").all():
             assert part.bounding_box()["width"] > 400, name
         assert page.evaluate(CLIPPED_BUTTONS) == [], name
+        if name in TITLES:
+            assert page.get_by_role("heading", name=TITLES[name], exact=True).count() == 1, name
+        if name in PHONE_PAGES:
+            show_on_phone(name)
+
+    def show_on_phone(name):
+        page.set_viewport_size({"width": PHONE_WIDTH, "height": 900})
+        if theme != "grappelli":  # it has no layout for phones
+            page.wait_for_function(f"document.documentElement.scrollWidth <= {PHONE_WIDTH}")
+            for table in page.locator("#result_list").all():
+                assert table.bounding_box()["width"] <= PHONE_WIDTH, name
+        screenshot(page, f"{theme}-{name}-phone", 900)
+        page.set_viewport_size({"width": WIDTH, "height": 900})
 
     def click(selector):
         with page.expect_navigation():
@@ -109,6 +124,7 @@ def test_every_page_is_usable(page, theme, shop, screenshot):
     show("failed-jobs", f"{LIST}?status=failed")
     click(".pgqueue-matching [value=requeue]")
     show("confirm")
+    assert page.get_by_role("button", name="Requeue jobs").is_visible()
     show("dead-letters", f"{LIST}dead-letters/")
     show("tasks", f"{LIST}tasks/")
     make_job("blocked", lane="order:customer:7")
