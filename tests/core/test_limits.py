@@ -46,6 +46,12 @@ def test_the_lowest_limit_among_the_admitted_jobs_applies():
     assert admitted(job(1, None, is_first=True, priority=1), job(2, 9)) == [1]
 
 
+def test_the_first_job_decides_whether_a_group_with_mixed_limits_makes_offers():
+    ordered = job(1, None, is_first=True, is_admitted=True, priority=1)
+
+    assert decision(ordered, job(2, is_admitted=True), job(3, queue_name="b")).offer == {}
+
+
 def test_no_job_overtakes_one_that_does_not_fit():
     assert admitted(job(1, 1), job(2, 9), taken=1) == []
 

@@ -54,6 +54,14 @@ def test_a_job_fails_when_it_has_snoozed_too_often(excess, kind):
     assert type(outcome(Snooze(5), JOB._replace(snoozes=MAX_SNOOZES + excess))) is kind
 
 
+def test_an_invalid_snooze_delay_is_replaced_by_that_of_a_first_retry(monkeypatch):
+    monkeypatch.setattr("django_pgqueue.core.outcomes.default_delay", {1: 15.0}.get)
+    snooze = Snooze(5)
+    snooze.delay = "soon"
+
+    assert outcome(snooze) == Snoozed(CLAIM, 15.0)
+
+
 def test_the_most_specific_listed_class_decides():
     assert type(outcome(KeyError(), cancel_on=(KeyError,), fail_on=(LookupError,))) is Cancelled
     assert type(outcome(KeyError(), cancel_on=(LookupError,), fail_on=(KeyError,))) is Failed
@@ -108,6 +116,6 @@ def test_claims_differ_by_token_only_if_both_have_one():
     assert (first != CLAIM) is False
 
 
-@pytest.mark.parametrize(("version", "attempts", "snoozes", "releases"), [(1, 1, 0, 0), (18, 3, 5, 5), (4, 1, 0, 1)])
+@pytest.mark.parametrize(("version", "attempts", "snoozes", "releases"), [(1, 1, 0, 0), (18, 3, 5, 5), (5, 1, 2, 1), (4, 1, 0, 1)])
 def test_releases_are_the_claims_that_were_neither_attempts_nor_snoozes(version, attempts, snoozes, releases):
     assert JOB._replace(claim=Claim(1, version), attempts=attempts, snoozes=snoozes).releases == releases
