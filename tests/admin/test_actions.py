@@ -347,6 +347,7 @@ def test_confirmed_select_across_runs_in_batches(admin, monkeypatch):
     assert len(statements) < 70
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("query", ["?task=shop.tasks.rare", "?task=shop.tasks.rare&everywhere=1", "?status=failed"])
 def test_select_across_covers_all_slices_beyond_the_list(admin, monkeypatch, query):
     monkeypatch.setattr(slices, "SLICE_ROWS", 3)

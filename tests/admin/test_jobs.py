@@ -189,6 +189,7 @@ def test_search_by_id_uses_exact_match(admin):
     assert [sql for sql in map(sql_of, statements) if '"id"::text' in sql or "~*" in sql] == []
 
 
+@pytest.mark.system
 @pytest.mark.parametrize(
     "query",
     [
@@ -483,6 +484,7 @@ def test_pages_work_with_strict_content_security_policy(admin):
     assert all('href="/static/django_pgqueue/admin.css"' in page for page in pages)
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("object_id", ["x", "", "0", "-1", str(2**63), str(2**70), "9" * 5_000, "1.5", "_00", "7/8"])
 @pytest.mark.parametrize("page", ["change", "history", "delete", "requeue"])
 def test_malformed_id_is_not_a_server_error(admin, object_id, page):

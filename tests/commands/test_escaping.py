@@ -108,6 +108,7 @@ def test_suggested_commands_work_for_new_project_and_removed_queue(started):
     assert [config.queues.serves("removed") for config in started] == [True, True]
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("flags", [[], ["--json"]])
 @pytest.mark.parametrize("command", ["health", "list", "show", "stats", "doctor", "schedules", "pause", "resume email"])
 def test_no_command_prints_control_characters(capsys, command, flags):

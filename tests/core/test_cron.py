@@ -83,6 +83,7 @@ def test_description_is_true_and_misleading_step_is_found(expression, descriptio
     assert (cron.describe(expression), cron.misleading_step(expression)) == (description, step)
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("position", range(5))
 @pytest.mark.parametrize("start", ["*", "1", "2-6"])
 def test_values_listed_for_a_step_are_those_that_match(position, start):

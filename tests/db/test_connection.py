@@ -196,6 +196,7 @@ class TestPrepared:
         assert len(prepared) == 3
         assert all("lease_until" in statement or "RECURSIVE" in statement for statement in prepared)
 
+    @pytest.mark.system
     @pytest.mark.parametrize("count", [0, 1, 10])
     @pytest.mark.parametrize("names", [None, ["default"]], ids=["all queues", "named"])
     def test_scans_use_a_generic_plan(self, names, count):
@@ -210,6 +211,7 @@ class TestPrepared:
 
         assert plans == [(5, 15)]
 
+    @pytest.mark.system
     @pytest.mark.parametrize("count", [1, 3])
     @pytest.mark.parametrize("scan_cursor", [float("-inf"), 2e9], ids=["many are left", "none is"])
     def test_claims_use_a_generic_plan(self, count, scan_cursor):

@@ -946,6 +946,7 @@ RAW = {
 }
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("what", RAW)
 def test_unstorable_value_fails_only_its_job(any_finalize, what):
     """For values that got past earlier validation."""

@@ -327,6 +327,7 @@ def test_coroutine_returned_by_sync_task_is_not_a_result():
 # Errors of every kind
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("name", ERRORS)
 def test_any_exception_is_recorded_and_the_next_job_runs(name):
     tasks.ACTS["after"] = lambda: "after"

@@ -105,6 +105,7 @@ def test_some_modules_are_imported_in_one_place_only(imported, reader):
     assert importers - {f"{PACKAGE}.{reader}"} == set()
 
 
+@pytest.mark.system
 def test_only_compat_knows_that_there_are_two_frameworks():
     named = [
         name

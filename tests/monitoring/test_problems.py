@@ -100,6 +100,7 @@ def test_failures_count_only_for_dead_letters_and_retrying_jobs():
     assert "Full Join" in str(plan)
 
 
+@pytest.mark.system
 @pytest.mark.parametrize(("status", "attempt"), [("failed", 1), ("pending", 1), ("pending", 3)])
 def test_frequently_failing_task_does_not_hide_others(status, attempt):
     now = timezone.now()

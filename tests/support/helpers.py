@@ -1,10 +1,10 @@
 """Small helpers for setting up test situations."""
 
-import gc
 import logging
 import re
 import threading
 import time
+import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -129,6 +129,19 @@ def _release_and_close(connection: psycopg.Connection) -> None:
     connection.close()
 
 
+# Every psycopg connection of this process. Finding them with the garbage collector would take longer than most tests.
+_clients: list[weakref.ref[psycopg.Connection]] = []
+_create_client = psycopg.Connection.__init__
+
+
+def _create_and_list_client(client: psycopg.Connection, *args: Any, **kwargs: Any) -> None:
+    _create_client(client, *args, **kwargs)
+    _clients.append(weakref.ref(client))
+
+
+psycopg.Connection.__init__ = _create_and_list_client  # type: ignore[assignment, method-assign]
+
+
 def wait_for_sleeper(event: str = "PgSleep") -> int:
     """
     Wait until another thread of this process waits for *event* on the server, and return its backend's process id.
@@ -138,8 +151,8 @@ def wait_for_sleeper(event: str = "PgSleep") -> int:
     """
     query = "SELECT pid FROM pg_stat_activity WHERE wait_event = %s AND datname = current_database()"
     [(pid,)] = wait_until(lambda: here(query, [event]), "a statement that waits")
-    clients = [each for each in gc.get_objects() if issubclass(type(each), psycopg.Connection) and not each.closed]
-    [client] = [each for each in clients if each.info.backend_pid == pid]
+    clients = filter(None, (reference() for reference in _clients))
+    [client] = [each for each in clients if not each.closed and each.info.backend_pid == pid]
     wait_until(lambda: client.info.transaction_status == psycopg.pq.TransactionStatus.ACTIVE, "libpq to notice")
     return pid
 

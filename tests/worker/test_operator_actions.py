@@ -90,6 +90,7 @@ COMMANDS = {"edit_and_requeue": ["edit", "--set", "a=5"], "move": ["move", "--to
 FORMS = {"edit_and_requeue": {"argument-a": "5", "argument-b": "2"}, "move": {"priority": "5"}}
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("way", ["nothing", "command", "admin"])
 @pytest.mark.parametrize("action", ACTIONS)
 def test_an_action_changes_which_jobs_run(work, admin, action, way):

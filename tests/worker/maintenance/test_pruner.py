@@ -172,6 +172,7 @@ def test_age_is_measured_from_finished_at(prune):
     assert remaining_ids() == [job_id]
 
 
+@pytest.mark.system
 @pytest.mark.django_db
 @pytest.mark.parametrize("prune", PRUNERS.values(), ids=PRUNERS)
 @pytest.mark.parametrize("column", ["created_at", "finished_at", "available_at"])

@@ -144,6 +144,7 @@ ERRORS = [
 # A worker that can't report is noticed by its silence.
 FAILURES = [(name, ERRORS[0]) for name in ROUTINES if name != "worker report"]
 FAILURES += [("pruning", error) for error in ERRORS[1:]] + [("schedules", ERRORS[3])]
+FAILURES[1:] = [pytest.param(*each, marks=pytest.mark.system) for each in FAILURES[1:]]
 
 
 @pytest.mark.parametrize(("name", "error"), FAILURES, ids=lambda value: getattr(value, "sqlstate", None) or str(value))

@@ -79,6 +79,7 @@ def threads_while_all_wait(slots, chosen=tasks.act_async, before=None):
     return max(int(attempted.outcome.result) for attempted in attempts)
 
 
+@pytest.mark.system
 def test_waiting_needs_no_thread_in_a_production_setup(make_slots, settings, caplog, project):
     settings.TASKS = {"default": backend("default", MIDDLEWARE=SHIPPED_MIDDLEWARE)}
     slots = make_slots(MANY, captured_log_lines=10)
@@ -94,6 +95,7 @@ def test_waiting_needs_no_thread_in_a_production_setup(make_slots, settings, cap
     assert len(started) == MANY and "pgqueue-async" not in {record.threadName for record in started}
 
 
+@pytest.mark.system
 @pytest.mark.parametrize(("chosen", "are_shared"), [(tasks.act_releasing, False), (tasks.act_sharing, True)])
 @pytest.mark.parametrize("cause", ["call", "receiver"])
 def test_synchronous_code_makes_a_task_keep_its_thread_unless_it_shares(make_slots, chosen, are_shared, cause):
@@ -187,6 +189,7 @@ def test_connection_of_async_middleware_is_not_released(make_slots, settings):
     assert ended(submit(make_slots(1), work, tasks.act_sharing)).outcome.result == "true"
 
 
+@pytest.mark.system
 def test_calls_of_one_task_run_one_at_a_time_and_in_order(make_slots):
     async def work():
         order = []
@@ -286,6 +289,7 @@ def test_job_waiting_in_async_middleware_is_no_deadlock(make_slots, settings, mo
     assert ended(job).error is None and not detector.is_deadlocked
 
 
+@pytest.mark.system
 def test_tasks_that_have_started_go_before_a_backlog(make_slots):
     slots, running, most = make_slots(400), set(), []
 

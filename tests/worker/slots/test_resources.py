@@ -282,6 +282,7 @@ def test_slow_lookups_do_not_keep_others_waiting(make_slots, gate, monkeypatch):
     assert slots._threads.lookups._ticks < 4 * threads.LONG_TURN_TICKS
 
 
+@pytest.mark.system
 def test_idle_threads_and_cache_clients_are_given_up(make_slots):
     before, slots, everyone, clients = slot_threads(), make_slots(30), threading.Barrier(30), weakref.WeakSet()
 
