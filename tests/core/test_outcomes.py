@@ -116,6 +116,8 @@ def test_claims_differ_by_token_only_if_both_have_one():
     assert (first != CLAIM) is False
 
 
-@pytest.mark.parametrize(("version", "attempts", "snoozes", "releases"), [(1, 1, 0, 0), (18, 3, 5, 5), (5, 1, 2, 1), (4, 1, 0, 1)])
+@pytest.mark.parametrize(
+    ("version", "attempts", "snoozes", "releases"), [(1, 1, 0, 0), (18, 3, 5, 5), (5, 1, 2, 1), (4, 1, 0, 1)]
+)
 def test_releases_are_the_claims_that_were_neither_attempts_nor_snoozes(version, attempts, snoozes, releases):
     assert JOB._replace(claim=Claim(1, version), attempts=attempts, snoozes=snoozes).releases == releases
