@@ -36,7 +36,8 @@ class TestArguments:
         ("changes", "message"),
         [
             *(({"name": name}, "name must be a string") for name in ("", None, 7, "x" * 256, "a\0")),
-            *(({"rate": rate}, "rate must be a number and a period") for rate in ("0/s", "fast", 10, None, "1.5/s")),
+            *(({"rate": rate}, "rate must be a number and a period") for rate in ("0/s", "fast", 10, None)),
+            ({"rate": "1.5/s"}, "rate must be a whole number"),
             *(({"rate": rate}, "rate must be at most") for rate in (f"{10**16}/s", "1/400d", "1/0.1ms")),
             *(({"burst": burst}, "burst must be an integer from 1 to 1") for burst in (0, 2, True, None)),
             *(({"max_wait": wait}, "max_wait must be") for wait in (-1, "soon", float("inf"))),
