@@ -4,6 +4,7 @@ import json
 
 import pytest
 from django.core.management import CommandError, call_command
+from django.utils import timezone
 
 from django_pgqueue.core.counters import TaskCounters
 from django_pgqueue.core.keys import UNLIMITED
@@ -52,7 +53,7 @@ def test_list_shows_timestamp_relevant_to_status(pgqueue):
         (running, "running   since", "claimed_at"),
         (pending, "pending   due", "available_at"),
     ):
-        assert f"{word:<15} {row(job_id, column)[0]:%Y-%m-%d %H:%M:%S}+0000" in lines[job_id]
+        assert f"{word:<15} {timezone.localtime(row(job_id, column)[0]):%Y-%m-%d %H:%M:%S%z}" in lines[job_id]
     assert "at first" not in lines[int(done.id)]
 
 

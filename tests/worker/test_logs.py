@@ -74,16 +74,17 @@ def test_only_the_log_thread_calls_handlers(add, name):
     assert handler.threads == {"pgqueue-log"}
 
 
-def test_the_default_handler_formats_a_traceback_once_and_escapes_it(monkeypatch):
+@pytest.mark.parametrize(("message", "shown"), [("plain", "plain"), ("\x1b[2J", "\\x1b[2J")])
+def test_the_default_handler_formats_a_traceback_once_and_escapes_it(monkeypatch, message, shown):
     console = StringIO()
     monkeypatch.setattr(logger, "handlers", [_with_default_format(logging.StreamHandler(console))])
     monkeypatch.setattr(logger, "propagate", False)
 
     with patch("traceback.print_exception", wraps=traceback.print_exception) as printed, LogWriter().writing():
-        logger.error("failed", exc_info=ValueError("\x1b[2J"))
+        logger.error("failed", exc_info=ValueError(message))
 
     assert printed.call_count == 1
-    assert console.getvalue().endswith("failed\n  ValueError: \\x1b[2J\n")
+    assert console.getvalue().endswith(f"failed\n  ValueError: {shown}\n")
 
 
 def test_records_go_to_stderr_when_a_handler_or_filter_raises(add, capfd):
