@@ -51,19 +51,29 @@ logger = logging.getLogger("django_pgqueue")
 MAX_SENDS = 2  # The first may be lost: the task can catch it, and Python ignores exceptions in destructors.
 REPEAT_SECONDS = 5.0  # The interval between interruptions of the same task, in which it can clean up.
 UNLOCK_SECONDS = 0.5  # An idle connection that stays locked for this long was left locked by an interruption.
-SUBMIT_SECONDS = 0.5  # The longest wait for a task's thread pool to start a thread.
+SAFE_POINT_SECONDS = 1.0  # The longest that an interruption waits for a thread to start or a response to be read.
 
-_SUBMIT = "ThreadPoolExecutor.submit"
 _raise_in_thread = ctypes.pythonapi.PyThreadState_SetAsyncExc
 
 
 class InterruptibleCall:
     """An interruptible call of a sync task. Create one per attempt, in the thread that will call `run`."""
 
-    __slots__ = ("_cut_off_frames", "_in_user_code", "_lock", "_sent", "_thread", "_wrappers", "reason", "thread")
+    __slots__ = (
+        "_cut_off_frames",
+        "_in_user_code",
+        "_lock",
+        "_sent",
+        "_thread",
+        "_wrappers",
+        "has_swallowed",
+        "reason",
+        "thread",
+    )
 
     def __init__(self) -> None:
         self.reason: type[Interruption] | None = None  # Set by the first interruption.
+        self.has_swallowed = False  # The function returned although an interruption had arrived in it.
         self.thread = threading.current_thread()
         self._thread = threading.get_ident()
         # Guards `_in_user_code` and `_sent`. Reentrant, because `_leave_user_code` may be interrupted just after
@@ -119,6 +129,7 @@ class InterruptibleCall:
             self._leave_user_code()
         was_cut_off, self._cut_off_frames = bool(self._cut_off_frames), ()
         if returned and not (was_cut_off and error is not None):
+            self.has_swallowed = self.reason is not None and self._sent > 0 and error is None
             return returned[None]
         assert error is not None
         if self.was_interrupted:
@@ -204,7 +215,7 @@ class InterruptibleCall:
             if not self.announce(reason):
                 return False
             self.cancel_statements()
-            self._wait_for_submit()
+            self._wait_for_safe_point()
             with self._lock:
                 may_send = self._in_user_code and self._sent < MAX_SENDS
                 if may_send:
@@ -238,11 +249,26 @@ class InterruptibleCall:
         """Cancel the statements that the function is waiting for. This may block for several seconds."""
         cancel_statements(self._wrappers)
 
-    def _wait_for_submit(self) -> None:
-        """A pool that is interrupted while it starts a thread never records that thread, so it wouldn't wait for it."""
-        until = monotonic() + SUBMIT_SECONDS
-        while monotonic() < until and any(each.f_code.co_qualname == _SUBMIT for each, _line in self.frames()):
+    def _wait_for_safe_point(self) -> None:
+        """
+        Wait briefly while the thread is where an exception would do lasting harm.
+
+        A pool that is starting a thread would never record it, and so wouldn't wait for it. A connection that hasn't
+        read the response to its cancelled statement would refuse the queries of the task's cleanup.
+        """
+        until = monotonic() + SAFE_POINT_SECONDS
+        while monotonic() < until:
+            functions = {frame.f_code.co_qualname for frame in frames_of(self.thread)}
+            is_reading = "Connection.wait" in functions and "wait_while_held" not in functions and self._is_in_query
+            if not is_reading and "ThreadPoolExecutor.submit" not in functions:
+                return
             sleep(0.001)
+
+    @property
+    def _is_in_query(self) -> bool:
+        return any(
+            each.vendor == "postgresql" and is_running_statement(each.connection) for each in list(self._wrappers)
+        )
 
     def _send(self, exception_class: type[BaseException]) -> None:
         self._sent += 1

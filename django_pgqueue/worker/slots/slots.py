@@ -408,12 +408,20 @@ class _SlotExecutor(attempt.Executor):
         _thread.job = self._job
         try:
             # Not task.call(), because an interruption could arrive there after the function has returned.
-            return call.run(partial(task.func, **kwargs) if kwargs else task.func, args)
+            returned = call.run(partial(task.func, **kwargs) if kwargs else task.func, args)
         finally:
             _thread.job = None
             if call.was_interrupted:
                 self._job.was_interrupted = True
                 session_pool.limit().unlock()
+        if call.has_swallowed and not self._job.is_lost:
+            logger.warning(
+                "Job %s (%s) was interrupted, but succeeds because its task returned. If the task doesn't catch the "
+                "interruption, an error in its cleanup has replaced it: check the job's data.",
+                self._job.row.id,
+                self._job.row.task_path,
+            )
+        return returned
 
     async def acall(self, task: Task, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
         calls, options = self._calls, options_of(task)

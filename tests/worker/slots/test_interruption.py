@@ -274,7 +274,7 @@ def test_pool_that_is_starting_a_thread_still_waits_for_its_call(monkeypatch, su
         join(thread, *arguments)
 
     monkeypatch.setattr(threading.Thread, "start", start_slowly)
-    monkeypatch.setattr(interruption, "SUBMIT_SECONDS", PATIENCE_SECONDS)
+    monkeypatch.setattr(interruption, "SAFE_POINT_SECONDS", PATIENCE_SECONDS)
     monkeypatch.setattr(interruption, "sleep", lambda seconds: may_continue.set())
     running = Running(partial(submit, partial(is_joined.wait, PATIENCE_SECONDS)))
     runner = runners.get(timeout=PATIENCE_SECONDS)

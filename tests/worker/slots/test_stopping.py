@@ -232,7 +232,7 @@ def test_a_coroutine_whose_call_is_stopped_gets_cancelled_error(make_slots):
 
 
 @pytest.mark.parametrize("route", ["direct", "async_to_sync"])
-def test_a_task_that_catches_its_interruption_still_succeeds(make_slots, handler, route):
+def test_a_task_that_catches_its_interruption_still_succeeds(make_slots, handler, route, caplog):
     def work():
         with suppress(TaskTimeout):
             ROUTES[route](handler()(run_a_program))
@@ -244,6 +244,7 @@ def test_a_task_that_catches_its_interruption_still_succeeds(make_slots, handler
     job.interrupt(TaskTimeout)
 
     assert stopped(job).outcome.result == "1"
+    assert "succeeds because its task returned" in caplog.text
 
 
 def test_a_program_is_left_running_if_no_exception_can_be_sent(make_slots, handler):
@@ -491,6 +492,51 @@ def test_a_call_is_not_interrupted_again_while_it_cleans_up(make_slots):
     time_out(job)
 
     assert seen == ["cleaned"]
+
+
+def test_the_connection_can_clean_up_although_its_response_is_late(make_slots, monkeypatch):
+    """Python 3.15 delivers an exception while psycopg waits, as every version does without psycopg's C code."""
+    seen = []
+
+    def work():
+        try:
+            here("SELECT pg_advisory_xact_lock(1)")
+            seen.extend(here("SELECT 'next query'"))
+        finally:
+            seen.extend(here("SELECT 'cleaned'"))
+
+    def respond(seconds):
+        lock.release()
+        wait_until(lambda: seen or frames_of(job.call.thread)[0].f_code.co_name == "wait_while_held")
+
+    monkeypatch.setattr(psycopg.waiting, "wait", psycopg.waiting.wait_poll)
+    monkeypatch.setattr(query_cancel, "_cancel", lambda wrapper, raw: None)
+    monkeypatch.setattr("django_pgqueue.worker.slots.interruption.sleep", respond)
+    with barrier(1) as lock:
+        job = submit(make_slots(2), work)
+        wait_for_lock()
+        time_out(job)
+
+    assert seen == [("cleaned",)]
+
+
+def test_a_program_is_not_ended_while_the_task_writes_to_it(make_slots, handler, tmp_path):
+    def work():
+        script = "until [ -e go ]; do sleep 0.01; done; cat >/dev/null"
+        with handler(), subprocess.Popen(script, shell=True, cwd=tmp_path, stdin=subprocess.PIPE) as program:
+            while True:
+                program.stdin.write(b"x" * 100)
+
+    slots = make_slots(2)
+    job = submit(slots, work)
+    wait_until(lambda: handler.thread and "pipe_w" in programs._read(f"self/task/{handler.thread.native_id}/wchan"))
+
+    job.interrupt(TaskTimeout)
+    was_ended = slots.is_suspect
+    (tmp_path / "go").touch()
+
+    stopped(job)
+    assert (was_ended, handler.seen) == (False, [TaskTimeout, "cleaned"])
 
 
 def test_a_soft_timeout_leaves_the_cleanup_after_an_interruption_alone(make_slots):

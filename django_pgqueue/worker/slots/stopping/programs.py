@@ -32,6 +32,7 @@ SCAN_SECONDS = 0.5  # For this long, all attempts share one scan of the machine'
 _PROC = Path("/proc")
 _TICK = 1 / os.sysconf("SC_CLK_TCK")
 _WAITING_METHODS = ("Popen.wait", "Popen.communicate", "BaseProcess.join")
+_WAITING_KERNEL_FUNCTIONS = ("do_wait", "pipe_read", "pipe_wait")  # The last is the name in older kernels.
 _STATE_FIELD, _STARTED_FIELD = 0, 19  # In /proc/…/stat, after the program's name.
 
 
@@ -179,10 +180,11 @@ def _wait_of(thread: threading.Thread) -> _Wait:
                 with suppress(AttributeError, ValueError):  # There is no pipe, or it is closed.
                     descriptors.add(getattr(process, name).fileno())
     # os.system() and reading a pipe have no Python frame. The first argument of the system call says what they await.
+    # Writing doesn't count: closing the pipe of an ended program would replace the interruption with BrokenPipeError.
     directory = f"self/task/{thread.native_id}"
     call, function = _read(f"{directory}/syscall"), _read(f"{directory}/wchan")
     words = call.split()
-    if (function == "do_wait" or "pipe_" in function) and len(words) > 3 and call == _read(f"{directory}/syscall"):
+    if function.endswith(_WAITING_KERNEL_FUNCTIONS) and len(words) > 3 and call == _read(f"{directory}/syscall"):
         argument = int(words[1], 16)
         if function == "do_wait":
             pids.add(argument)

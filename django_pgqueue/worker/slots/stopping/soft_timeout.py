@@ -20,6 +20,7 @@ import psycopg
 from django_pgqueue.core import clock
 from django_pgqueue.db.base import outermost_execute_wrapper
 from django_pgqueue.execution.connections import thread_wrappers
+from django_pgqueue.execution.thread_holds import wait_while_held
 from django_pgqueue.worker.slots.interruption import InterruptibleCall
 
 RETRY_SECONDS = 0.1
@@ -27,6 +28,7 @@ RETRY_SECONDS = 0.1
 # The generators of psycopg that are never cancelled. Django cleans up after them only if they raise a database error,
 # and would otherwise keep the ``on_commit()`` callbacks of a transaction that was rolled back.
 _TRANSACTION_ENDS = ("_commit_gen", "_rollback_gen")
+_QUERIES = ("_execute_gen", "_fetch_gen")
 
 _thread = threading.local()  # Its `soft_timeout` attribute is the one whose function is running.
 
@@ -119,15 +121,22 @@ class SoftTimeout:
 
 @cache
 def patch_connection_wait() -> None:
-    """Pass the waits of Django's connections to their thread's soft timeout, if there is one."""
+    """
+    Pass the waits of Django's connections to their thread's soft timeout, if there is one.
+
+    Also keep a thread that is held from starting another query, so that an interruption arrives between two.
+    """
     original = psycopg.Connection.wait
 
     @wraps(original)
     def wait(connection: psycopg.Connection[Any], gen: Any, *args: Any, **kwargs: Any) -> Any:
+        name = getattr(gen, "__name__", "")
+        if name in _QUERIES:
+            wait_while_held()
         soft_timeout: SoftTimeout | None = getattr(_thread, "soft_timeout", None)
         if soft_timeout is None or not _belongs_to_django(connection):
             return original(connection, gen, *args, **kwargs)
-        return soft_timeout.wait(partial(original, connection, gen, *args, **kwargs), getattr(gen, "__name__", ""))
+        return soft_timeout.wait(partial(original, connection, gen, *args, **kwargs), name)
 
     psycopg.Connection.wait = wait  # type: ignore[method-assign, assignment]
 

@@ -26,6 +26,7 @@ from .calls import Call, WorkerCall, is_in_query
 from .foreign_calls import ForeignCall, Work, awaited_by, find_calls, foreign_threads, work_of
 from .nested_loop import NestedLoop
 from .programs import Process, Programs, reads_from
+from .soft_timeout import patch_connection_wait
 
 POLL_SECONDS = 0.2
 SHORT_WAIT_SECONDS = 0.5  # A query or program that a running call starts after the interruption gets this long.
@@ -118,6 +119,7 @@ class AttemptStop:
 
     def _interrupt_thread(self, task: InterruptibleCall) -> bool:
         awaited = self._programs.awaited_by(task.thread)
+        patch_connection_wait()
         was_sent = task.interrupt(self._reason)
         if was_sent and awaited:
             self._end_programs(awaited)
