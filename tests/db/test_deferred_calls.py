@@ -323,7 +323,7 @@ def test_a_call_is_deferred_once_and_enqueued_by_its_own_holder(other_calls):
     holder = start()
     before = DeferredCall.objects.count()
 
-    resolve(defer(args="[7]"))
+    assert resolve(defer(args="[7]")) == {}
     assert DeferredCall.objects.count() == before + 1
     finish(holder)
 

@@ -744,3 +744,17 @@ def test_a_check_locks_no_other_waiting_job():
         run_checks(job_id)
 
         assert unlocked_ids() == [other]
+
+
+def test_a_dependency_that_finishes_just_before_it_is_watched_releases_the_job(monkeypatch):
+    dependency = insert()
+    job_id, write = dependent(dependency), checks._Batch._write
+
+    def finish_and_write(batch):
+        finish([dependency])
+        write(batch)
+
+    monkeypatch.setattr(checks._Batch, "_write", finish_and_write)
+    monkeypatch.setattr(checks, "MAX_SECONDS", HOUR)
+
+    assert [each.id for each in run_checks(job_id).released] == [job_id]

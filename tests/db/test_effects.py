@@ -147,3 +147,21 @@ def test_pruning_is_finished_at_new_effects_or_at_the_end():
 
     assert effects.prune(connection, 0, 1, older_than=2 * HOUR).finished
     assert effects.prune(connection, 0, 2, older_than=60).finished
+
+
+@pytest.mark.parametrize(
+    ("name", "stored"),
+    [
+        ("happened", ("happened", 1, "")),
+        ("confirmed", ("happened", 2, "")),
+        ("happened without result", ("unstored", None, "too large")),
+    ],
+)
+def test_a_late_outcome_is_stored_and_lets_the_held_jobs_run(name, stored):
+    job_id = insert("held")
+    effect("unknown", error="timeout", held_jobs=[job_id])
+
+    assert ENDINGS[name]()
+
+    assert Effect.objects.values_list("status", "result", "error").get(ended_at__isnull=False) == stored
+    assert claim_one().id == job_id

@@ -11,8 +11,10 @@ from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
 
 from django_pgqueue.core.outcomes import (
+    Cancelled,
     Claim,
     ErrorRecord,
+    Expired,
     Failed,
     Held,
     Released,
@@ -52,7 +54,8 @@ from tests.support.helpers import (
     wait_until,
     worker_session,
 )
-from tests.support.rows import HOUR, add_attempts, from_now, insert, unlocked_ids
+from tests.support.limits import ONE
+from tests.support.rows import HOUR, add_attempts, ago, from_now, insert, unchanged, unlocked_ids
 
 two_connections = pytest.mark.django_db(transaction=True)
 
@@ -1121,3 +1124,44 @@ def test_only_a_jobs_own_interruptions_use_its_refunds(db):
     Job.objects.settle([Released(Claim(job_id, 5), started=True)])
 
     assert row(job_id, "status", "attempts") == ("pending", 4)
+
+
+def test_a_deferred_batch_tells_written_successes_from_lost_ones(db):
+    written, lost = Succeeded(a_claim()), Succeeded(Claim(0, 1))
+
+    result = finalizing.defer_finalize(connection, [written, lost])()
+
+    assert (result.finalized, result.lost, result.busy) == ([written], [lost], [])
+
+
+@pytest.mark.parametrize("second", [Succeeded, Released])
+def test_outcomes_that_need_several_statements_are_not_deferred(db, monkeypatch, second):
+    monkeypatch.setattr(finalizing, "SUCCESS_BATCH_ROWS", 1)
+    outcomes = [Succeeded(a_claim()), second(a_claim())]
+
+    assert finalizing.defer_finalize(connection, outcomes)().finalized == outcomes
+
+
+def test_an_outcome_that_follows_another_of_the_same_claim_is_not_written(db):
+    done, failed = a_claim(), a_claim()
+    Job.objects.settle([Succeeded(done), Failed(failed, ERROR)])
+
+    result = Job.objects.settle([Retried(done, 1, ERROR), Released(failed)])
+
+    assert (result.finalized, result.lost) == ([Succeeded(done)], [Released(failed)])
+
+
+def test_a_lost_claim_neither_unholds_nor_expires_its_job(db):
+    held, expired = insert("held"), insert(expires_at=ago(60))
+
+    with unchanged(held, expired):
+        Job.objects.settle([Held(Claim(held, 7), "unknown", "charge"), Expired(Claim(expired, 7))])
+
+
+def test_a_job_that_its_task_cancels_frees_its_capacity_at_once(db):
+    claim, following = a_claim(lane=ONE), enqueue(lane=ONE)
+
+    Job.objects.settle([Cancelled(claim, ERROR)])
+
+    assert row(claim.job_id, "cancel_reason") == ("task",)
+    assert claim_one().id == following

@@ -420,11 +420,14 @@ def test_a_job_that_changes_after_it_was_read_is_not_displaced(monkeypatch, chan
 
 
 def test_an_urgent_job_displaces_only_one_job():
-    first, _ = member(TWO, "pending", priority=1), member(TWO, "pending")
+    first = member(TWO, "pending", priority=1)
+    displaced = member(TWO, "pending", admission="express", lane_state="scheduled")
     urgent = enqueue(lane=TWO, priority=2)
 
     with unchanged(first):
         assert admit() == [urgent]
+
+    assert row(displaced, "status", "admission", "lane_state") == ("blocked", None, None)
 
 
 def test_only_the_due_scheduled_jobs_of_a_checked_group_join_its_line():

@@ -67,7 +67,7 @@ def test_a_cursor_moves_forward_to_the_first_live_job_of_its_group():
     member(TWO)
     set_cursor(TWO, member(TWO, "done"))
     member(ONE)
-    first, _ = member(TWO, "running"), member(TWO)
+    first, *_ = member(TWO, "running"), member(TWO, "running"), member(TWO)
 
     admission.set_cursors(connection, [TWO.name])
 

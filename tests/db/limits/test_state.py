@@ -163,3 +163,9 @@ def test_a_shortened_period_counts_only_its_own_starts():
 
     assert snapshot.state.recent_starts == {600: 2}
     assert snapshot.recheck_at == pytest.approx(recent.started_at.timestamp() + 600, abs=0.001)
+
+
+def test_every_queue_of_the_group_is_read():
+    ids = [member(TWO, queue_name=name) for name in "abc"]
+
+    assert waiting_ids(TWO) == ids
