@@ -69,9 +69,9 @@ class Handler:
             self.seen.append(here("SELECT 'cleaned', pg_sleep(0.03)")[0][0])
             connection.close()
 
-    def wait_for_pipe(self):
+    def wait_for_program(self):
         wait_until(
-            lambda: self.thread and programs.Programs(STARTED_AT, print).awaited_by(self.thread), "a read from a pipe"
+            lambda: self.thread and programs.Programs(STARTED_AT, print).awaited_by(self.thread), "a wait for a program"
         )
 
 
@@ -142,7 +142,7 @@ def test_a_terminated_session_raises_the_interruption(make_slots, handler, monke
 def test_an_ended_program_raises_the_interruption_and_makes_the_child_suspect(make_slots, handler, route):
     slots = make_slots(2)
     job = submit_on(slots, route, handler()(run_a_program))
-    handler.wait_for_pipe()
+    handler.wait_for_program()
 
     time_out(job)
 
@@ -173,7 +173,7 @@ def test_a_thread_that_reads_from_the_task_s_program_is_interrupted_too(make_slo
         program.wait()
 
     job = submit(make_slots(2), work)
-    handler.wait_for_pipe()
+    handler.wait_for_program()
 
     time_out(job)
 
@@ -239,7 +239,7 @@ def test_a_task_that_catches_its_interruption_still_succeeds(make_slots, handler
         return 1
 
     job = submit(make_slots(2), work)
-    handler.wait_for_pipe()
+    handler.wait_for_program()
 
     job.interrupt(TaskTimeout)
 
@@ -256,7 +256,7 @@ def test_a_program_is_left_running_if_no_exception_can_be_sent(make_slots, handl
 
     slots = make_slots(2)
     job = submit(slots, work)
-    handler.wait_for_pipe()
+    handler.wait_for_program()
     job.call._sent = MAX_SENDS
 
     job.interrupt(TaskTimeout)
@@ -520,23 +520,25 @@ def test_the_connection_can_clean_up_although_its_response_is_late(make_slots, m
     assert seen == [("cleaned",)]
 
 
-def test_a_program_is_not_ended_while_the_task_writes_to_it(make_slots, handler, tmp_path):
-    def work():
-        script = "until [ -e go ]; do sleep 0.01; done; cat >/dev/null"
-        with handler(), subprocess.Popen(script, shell=True, cwd=tmp_path, stdin=subprocess.PIPE) as program:
-            while True:
-                program.stdin.write(b"x" * 100)
+@pytest.mark.parametrize("route", ["direct", "to_thread"])
+def test_closing_the_input_of_an_ended_program_does_not_replace_the_interruption(
+    make_slots, handler, monkeypatch, route
+):
+    def feed():
+        with subprocess.Popen(["sleep", "600"], stdin=subprocess.PIPE) as program:
+            try:
+                program.stdin.write(b"still buffered")
+                program.wait()
+            finally:
+                wait_until(lambda: not is_alive(program.pid))
 
-    slots = make_slots(2)
-    job = submit(slots, work)
-    wait_until(lambda: handler.thread and "pipe_w" in programs._read(f"self/task/{handler.thread.native_id}/wchan"))
+    monkeypatch.setattr(programs, "TERMINATE_SECONDS", PATIENCE_SECONDS)
+    job = submit_on(make_slots(2), route, handler()(feed))
+    handler.wait_for_program()
 
-    job.interrupt(TaskTimeout)
-    was_ended = slots.is_suspect
-    (tmp_path / "go").touch()
+    time_out(job)
 
-    stopped(job)
-    assert (was_ended, handler.seen) == (False, [TaskTimeout, "cleaned"])
+    assert handler.seen == [TaskTimeout, "cleaned"]
 
 
 def test_a_soft_timeout_leaves_the_cleanup_after_an_interruption_alone(make_slots):
@@ -616,7 +618,7 @@ def test_timeouts_share_one_scan_of_the_machine_s_processes(make_slots, monkeypa
     slots, handlers, read, paths = make_slots(3), [Handler() for _ in range(3)], programs._read, []
     jobs = [submit(slots, each()(run_a_program)) for each in handlers]
     for each in handlers:
-        each.wait_for_pipe()
+        each.wait_for_program()
     monkeypatch.setattr(programs, "SCAN_SECONDS", PATIENCE_SECONDS)
     monkeypatch.setattr(programs, "_scan", programs._Scan())
     monkeypatch.setattr(programs, "_read", lambda path: paths.append(path) or read(path))

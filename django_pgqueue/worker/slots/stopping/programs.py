@@ -8,6 +8,7 @@ so the child is replaced afterward. Programs stay in the worker's process group,
 They are looked up just before the exception is sent, so one that starts within those milliseconds can be missed.
 """
 
+import fcntl
 import gc
 import logging
 import os
@@ -17,7 +18,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from math import inf
 from pathlib import Path
 from typing import NamedTuple
@@ -27,12 +28,12 @@ from django_pgqueue.worker.slots.interruption import frames_of
 logger = logging.getLogger("django_pgqueue")
 
 TERMINATE_SECONDS = 1.0  # Between SIGTERM and SIGKILL. At shutdown, an interrupted attempt has two seconds.
+PIPE_BYTES = 1_048_576  # By default, the largest pipe that Linux allows.
 SCAN_SECONDS = 0.5  # For this long, all attempts share one scan of the machine's processes.
 
 _PROC = Path("/proc")
 _TICK = 1 / os.sysconf("SC_CLK_TCK")
 _WAITING_METHODS = ("Popen.wait", "Popen.communicate", "BaseProcess.join")
-_WAITING_KERNEL_FUNCTIONS = ("do_wait", "pipe_read", "pipe_wait")  # The last is the name in older kernels.
 _STATE_FIELD, _STARTED_FIELD = 0, 19  # In /proc/…/stat, after the program's name.
 
 
@@ -56,6 +57,8 @@ class Programs:
         self._lock = threading.Lock()
         self._kill_at: dict[Process, float] = {}  # Infinite until it has been sent SIGTERM.
         self._noted: dict[Process, set[Process]] = {}  # Each with its descendants.
+        self._inputs = ExitStack()  # The pipes that `_terminate` keeps open.
+        self._close_inputs_at = inf
 
     # ---- finding them
 
@@ -128,8 +131,31 @@ class Programs:
                         os.kill(process.pid, signal.SIGKILL)
                     elif kill_at == inf:
                         self._kill_at[process] = now + TERMINATE_SECONDS
-                        os.kill(process.pid, signal.SIGTERM)
-                        logger.info("Terminating process %s, which an interrupted task started.", process.pid)
+                        self._terminate(process)
+            if now > self._close_inputs_at:
+                self._inputs.close()
+
+    def _terminate(self, process: Process) -> None:
+        """
+        Send SIGTERM, but let writes to the program's standard input succeed for a moment longer.
+
+        Leaving ``with Popen()`` flushes that pipe, and a ``BrokenPipeError`` there would replace the interruption.
+        """
+        reader = None
+        if any(_pipes(process.pid, [0])):
+            with suppress(OSError):
+                reader = os.open(_PROC / f"{process.pid}/fd/0", os.O_RDONLY | os.O_NONBLOCK)
+                self._inputs.callback(os.close, reader)
+                self._close_inputs_at = time.monotonic() + TERMINATE_SECONDS
+        os.kill(process.pid, signal.SIGTERM)
+        logger.info("Terminating process %s, which an interrupted task started.", process.pid)
+        if reader is not None:
+            fcntl.fcntl(reader, fcntl.F_SETPIPE_SZ, PIPE_BYTES)  # Nothing reads, so the buffered data must fit.
+
+    def close(self) -> None:
+        """Call this when the attempt ends."""
+        with self._lock:
+            self._inputs.close()
 
 
 def reads_from(thread: threading.Thread, processes: Iterable[Process]) -> bool:
@@ -180,11 +206,10 @@ def _wait_of(thread: threading.Thread) -> _Wait:
                 with suppress(AttributeError, ValueError):  # There is no pipe, or it is closed.
                     descriptors.add(getattr(process, name).fileno())
     # os.system() and reading a pipe have no Python frame. The first argument of the system call says what they await.
-    # Writing doesn't count: closing the pipe of an ended program would replace the interruption with BrokenPipeError.
     directory = f"self/task/{thread.native_id}"
     call, function = _read(f"{directory}/syscall"), _read(f"{directory}/wchan")
     words = call.split()
-    if function.endswith(_WAITING_KERNEL_FUNCTIONS) and len(words) > 3 and call == _read(f"{directory}/syscall"):
+    if (function == "do_wait" or "pipe_" in function) and len(words) > 3 and call == _read(f"{directory}/syscall"):
         argument = int(words[1], 16)
         if function == "do_wait":
             pids.add(argument)

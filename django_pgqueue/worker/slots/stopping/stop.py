@@ -226,6 +226,7 @@ class AttemptStop:
         self._wait_while(lambda: self._has_running_calls)
         self._programs.add_abandoned()
         self._wait_while(lambda: self._programs.are_running)
+        self._programs.close()
 
     def _wait_while(self, condition: Callable[[], bool]) -> None:
         while condition():
