@@ -30,7 +30,7 @@ from django_pgqueue.worker.maintenance.session import MaintenanceSession
 from tests.support.app import tasks
 from tests.support.app.models import Mark
 from tests.support.helpers import claim_jobs, claim_one, enqueue, enqueue_jobs, here, row, worker_config
-from tests.support.rows import HOUR, ago, unchanged, update
+from tests.support.rows import HOUR, ago, insert, unchanged, update
 from tests.support.stand_ins import FakeChild
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -232,3 +232,20 @@ def test_a_task_with_an_old_claim_does_not_change_the_new_job():
         fetch(connection, *running.start_statement(new, {}, True, unless="true"))
 
     assert (running.is_held(connection, old), running.is_held(connection, new)) == (False, True)
+
+
+def test_a_supervisor_lets_the_leases_of_a_suspended_child_expire(session, monkeypatch):
+    monkeypatch.setattr(FakeChild, "is_stopped", lambda child: True)
+    job_id = insert("running")
+
+    with unchanged(job_id):
+        renew_for(session, "worker", [Claim(job_id, 1)])
+
+
+def test_a_supervisor_reports_a_cancelled_claim_once(session):
+    running_claim, cancelled = Claim(insert("running"), 1), Claim(insert("cancelled"), 1)
+    child = FakeChild(claims=[running_claim, cancelled], owner="worker")
+
+    Heartbeat(worker_config(), session, lambda: [child]).check()
+
+    assert child.lost == [cancelled]

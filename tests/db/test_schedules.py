@@ -159,3 +159,21 @@ def test_a_tick_is_dropped_by_a_new_timing_or_by_a_change_that_may_fix_a_problem
     Schedule.objects.filter(pk=schedule_id).update(**changes)
 
     assert bool(schedules.due(connection, [schedule_id])) == is_still_due
+
+
+def test_an_adopted_definition_replaces_every_column():
+    old = {"kwargs": {"a": 1}, "queue_name": "slow", "priority": 9, "max_attempts": 9, "time_zone": "Asia/Tokyo"}
+    old |= {"tick_argument": "at", "missed": "all", "overlap": True, "keys": {"job_key": "old"}}
+    planned("existing", **old)
+    declare_on("this", "existing", "new")
+
+    schedules.adopt(connection, "default", "this", ["existing", "new"], {})
+
+    first, second = Schedule.objects.values(*old)
+    assert first == second
+
+
+def test_the_most_overdue_schedule_comes_first():
+    ids = [planned("a"), planned("b", -HOUR)]
+
+    assert schedules.backlog(connection, ids) == schedules.lock_due(connection, ids, 10) == ids[::-1]

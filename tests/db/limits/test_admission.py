@@ -10,7 +10,7 @@ from django.utils import timezone
 from django_pgqueue.core.keys import Group
 from django_pgqueue.core.limits import LAST_RANK
 from django_pgqueue.core.outcomes import Released
-from django_pgqueue.db.limits import admission, offers, repair
+from django_pgqueue.db.limits import admission, offers, repair, state
 from django_pgqueue.models import Job, LaneCall, LaneFloor, LaneOffer
 from tests.support.app import tasks
 from tests.support.app.tasks import add
@@ -480,3 +480,9 @@ def test_an_offer_that_is_new_or_locked_is_not_accepted():
 
     with locked(busy, model=LaneOffer), unchanged(busy, new, model=LaneOffer):
         assert offers.accept(connection, 10, older_than=600) == 1
+
+
+def test_a_group_with_room_for_more_jobs_than_one_pass_reads_is_filled():
+    ids = enqueue_in([TWO._replace(limit=1_000)] * (state.MAX_ADMITTED_JOBS + 1))
+
+    assert admit() == ids
