@@ -45,6 +45,11 @@ def _with_traceback(reporter_class: Any, database: str) -> type:
                 exc_value += f"\n\n{_masked_traceback(database, int(found['job_id']))}"
             super().__init__(request, exc_type, exc_value, *args, **kwargs)
 
+        def get_traceback_frames(self) -> list[Any]:
+            if isinstance(self.exc_value, str) and FRAMEWORK_MESSAGE.match(self.exc_value):
+                return []  # Django would add a second traceback that says only "None"
+            return super().get_traceback_frames()
+
     return Reporter
 
 

@@ -43,6 +43,7 @@ def test_both_parts_have_the_traceback_without_secrets_or_local_variables(mailou
     assert "PermissionError: <grace> may not use ********" in email.body
     assert "PermissionError: &lt;grace&gt; may not use ********" in html
     assert "correct horse" not in email.body + html
+    assert email.body.count("Traceback (most recent call last)") == 1
     assert "GRACE" not in email.body + html
     assert (email.body.count("in log_in"), caplog.text.count("in log_in")) == (1, 1)
 
