@@ -228,8 +228,10 @@ def test_a_call_in_the_task_s_own_loop_is_waited_for_after_a_second_interruption
     assert has_begun.wait(PATIENCE_SECONDS)
     code = job.resources.call
     wait_until(lambda: is_in("select"))
+    [loop] = code.loops()
     job.interrupt(TaskTimeout)
-    wait_until(lambda: job.stop.poll() or (is_in("close") and is_in("select")), "asyncio.run() to wait for its pool")
+    wait_until(lambda: job.stop.poll() or loop._executor_shutdown_called, "asyncio.run() to wait for its pool")
+    wait_until(lambda: is_in("select"))
     job.interrupt(TaskTimeout)
     wait_until(lambda: not code.is_in_user_code)
 
