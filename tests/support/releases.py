@@ -6,7 +6,14 @@ import zipfile
 
 from .documents import ROOT
 
-RELEASES = {"0.1.0": "00da703", "0.2.0": "3e62394", "0.3.0": "5e7c227", "0.4.0": "7ce1d45", "0.5.0": "eadd0715"}
+RELEASES = {
+    "0.1.0": "00da703",
+    "0.2.0": "3e62394",
+    "0.3.0": "5e7c227",
+    "0.4.0": "7ce1d45",
+    "0.5.0": "eadd0715",
+    "0.6.0": "89445f33",
+}
 
 
 def extract_package(revision, folder):
