@@ -229,25 +229,28 @@ RESET_SQL = """attempts = 0,
            expires_at = NULL,
            cancel_reason = NULL"""
 
+# Whether another live job has the key of `job`. The planner may turn EXISTS into a join with all keyed jobs. With
+# LIMIT 1, it expects an early match and scans the table if many finished jobs have the same key, as a schedule's do.
+_KEY_IS_HELD_SQL = """(
+               SELECT count(*) > 0
+                 FROM django_pgqueue_job AS live
+                WHERE live.task_path = job.task_path
+                  AND live.job_key = job.job_key
+                  AND live.status IN ('pending', 'blocked', 'held', 'running')
+                  AND live.id <> job.id
+           )"""
+
 # Skips jobs whose key a live job holds, and all but the first of several jobs with the same key. Fails with a unique
 # violation if another transaction takes a key concurrently.
 REQUEUE_SQL = f"""
 WITH locked AS MATERIALIZED (
     SELECT id, task_path, job_key
-      FROM django_pgqueue_job AS dead
+      FROM django_pgqueue_job AS job
      WHERE id = ANY(%(ids)s::bigint[])
        AND status IN ('failed', 'cancelled')
-       -- Not EXISTS, which the planner may turn into a join with all keyed jobs.
-       AND (
-               SELECT live.id
-                 FROM django_pgqueue_job AS live
-                WHERE live.task_path = dead.task_path
-                  AND live.job_key = dead.job_key
-                  AND live.status IN ('pending', 'blocked', 'held', 'running')
-                LIMIT 1
-           ) IS NULL
+       AND NOT {_KEY_IS_HELD_SQL}
      ORDER BY id
-       FOR NO KEY UPDATE OF dead SKIP LOCKED
+       FOR NO KEY UPDATE OF job SKIP LOCKED
 ), first AS (
     SELECT min(id) AS id
       FROM locked
@@ -338,19 +341,11 @@ SELECT status
 """
 
 # Why an action did not change jobs. A job that is still in an applicable status was locked, unless its key is held.
-UNCHANGED_SQL = """
+UNCHANGED_SQL = f"""
 SELECT count(*) FILTER (WHERE NOT key_is_held),
        count(*) FILTER (WHERE key_is_held)
   FROM (
-    SELECT (
-               SELECT live.id
-                 FROM django_pgqueue_job AS live
-                WHERE live.task_path = job.task_path
-                  AND live.job_key = job.job_key
-                  AND live.status IN ('pending', 'blocked', 'held', 'running')
-                  AND live.id <> job.id
-                LIMIT 1
-           ) IS NOT NULL AS key_is_held
+    SELECT {_KEY_IS_HELD_SQL} AS key_is_held
       FROM django_pgqueue_job AS job
      WHERE id = ANY(%(ids)s::bigint[])
        AND status = ANY(%(statuses)s::text[])

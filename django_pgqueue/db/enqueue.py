@@ -162,15 +162,20 @@ SELECT id FROM pgqueue_job_ids(%(count)s::int) AS id ORDER BY id
 
 # The live jobs that have some job keys. An enqueue must also work before the migration that adds expires_at. Until
 # then, that name refers to the NULL column of `unmigrated`.
+#
+# Each key has its own lookup, and the OFFSET keeps the planner from turning them into a join. With = ANY, PostgreSQL
+# before 17 reads all live jobs of the task if the index was empty when the table was last analyzed.
 HOLDERS_SQL = f"""
 SELECT holder.*
   FROM (SELECT NULL::timestamptz AS expires_at) AS unmigrated
+ CROSS JOIN unnest(%(job_keys)s::text[]) AS wanted(key)
  CROSS JOIN LATERAL (
         SELECT id, job_key, date_part('epoch', created_at), {expiry.IS_OVERDUE}
           FROM django_pgqueue_job
          WHERE task_path = %(task_path)s
-           AND job_key = ANY(%(job_keys)s::text[])
+           AND job_key = wanted.key
            AND status IN ('pending', 'blocked', 'held', 'running')
+        OFFSET 0
      ) AS holder
 """
 

@@ -284,11 +284,13 @@ class JobQuerySet(QueueQuerySet[M]):
         jobs = self._filterable().filter(status__in=actions.REQUEUE.from_statuses).order_by()
         superseded = jobs._superseded(actions.REQUEUE)
         live = self._all().filter(status__in=LIVE, task_path=OuterRef("task_path"), job_key=OuterRef("job_key"))
-        columns = ("pk", "priority", "lane_place", "lane_waits", "task_path", "job_key", "holder_id")
-        rows = set(jobs.annotate(holder_id=Subquery(live.values("pk")[:1])).values_list(*columns, named=True))
+        # Counted, because with a LIMIT the planner may scan the table for the first match.
+        holders = Subquery(live.values(count=models.Func("pk", function="count")))
+        columns = ("pk", "priority", "lane_place", "lane_waits", "task_path", "job_key", "holders")
+        rows = set(jobs.annotate(holders=holders).values_list(*columns, named=True))
         by_key: dict[Any, Any] = {}
         for row in sorted(rows, key=lambda row: (-row.priority, row.lane_place or row.pk)):
-            if row.holder_id is None and row.pk not in superseded:
+            if not row.holders and row.pk not in superseded:
                 by_key.setdefault((row.task_path, row.job_key or row.pk), row)
         return list(by_key.values()), len(rows) - len(by_key)
 

@@ -502,7 +502,7 @@ def test_actions_on_live_jobs_use_the_primary_key(table, count):
 def test_the_holders_of_keys_are_found_by_their_keys(table):
     """The keys of live jobs are indexed."""
     parameters = {"task_path": "shop.tasks.send_receipt", "job_keys": [f"key {n}" for n in range(50)]}
-    check(table, enqueueing.HOLDERS_SQL, parameters, job=[JOB_KEY], buffers=20 + 8 * 50)
+    check(table, enqueueing.HOLDERS_SQL, parameters, job=[JOB_KEY], buffers=20 + 8 * 50, join=True)
     kept = {"ids": table.ids("pending", 50), "notify": "asleep"}
     check(table, enqueueing.POSTPONE_SQL, kept, job=[PRIMARY_KEY], buffers=40 + 30 * 50)
     newest = new_job(job_key="key 7", if_exists="debounce", delay=30.0, max_delay=60.0)
