@@ -27,6 +27,12 @@ class ActionForm(forms.Form):
     def options(self) -> dict[str, Any]:
         return {name: value for name, value in self.cleaned_data.items() if value not in (None, "")}
 
+    def offer_keep_time(self, help_text: str) -> None:
+        """Add the checkbox for requeuing jobs that are scheduled for later."""
+        self.fields["keep_time"] = forms.BooleanField(
+            label=gettext("Keep the scheduled time"), required=False, initial=True, help_text=help_text
+        )
+
 
 class RequeueForm(ActionForm):
     limit = forms.IntegerField(
@@ -41,6 +47,8 @@ class RequeueForm(ActionForm):
         required=False,
         help_text=_("Make the jobs due evenly over a period, such as 30m or 2h. Leave empty to start at once."),
     )
+    # Until it is offered, the field is hidden. It still applies to jobs that are cancelled while the page is open.
+    keep_time = forms.BooleanField(required=False, initial=True, widget=forms.HiddenInput)
 
     def clean_spread(self) -> float | None:
         text = self.cleaned_data["spread"]
@@ -127,12 +135,14 @@ class EditForm(ActionForm):
         if self.is_raw:
             return self.cleaned_data
         args, kwargs = list(self._args), dict(self._kwargs)
-        for field_name, value in self.cleaned_data.items():
+        arguments = dict(self.cleaned_data)
+        keep_time = arguments.pop("keep_time", False)
+        for field_name, value in arguments.items():
             if (name := field_name.removeprefix("argument-")) in self._positional[: len(args)]:
                 args[self._positional.index(name)] = value
             elif value is not UNREADABLE:
                 kwargs[name] = value
-        return {"args": args, "kwargs": kwargs}
+        return {"args": args, "kwargs": kwargs, "keep_time": keep_time}
 
 
 def _argument_fields(call: Call, args: list[Any], kwargs: dict[str, Any]) -> Iterator[JSONField]:

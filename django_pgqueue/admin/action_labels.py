@@ -251,6 +251,8 @@ ACTIONS = {
     for action in (RUN_NOW, REQUEUE, EDIT, RUN_AGAIN, UNHOLD, START_ANYWAY, MOVE, HOLD, CANCEL, DISCARD)
 }
 
+KEEP_TIME_ONE = _("This job is scheduled for {time}. Clear the checkbox to run it now.")
+KEEP_TIME = _("Cancelled jobs that are scheduled for later wait until then. Clear the checkbox to run them early.")
 BUSY_ONE = _("Job %(id)d is locked by another transaction. Try again.")
 BUSY = ngettext_lazy(
     "%(count)d job is locked by another transaction. Try again.",

@@ -3,7 +3,8 @@ The admin actions for jobs.
 
 The change list offers them for the selected jobs and for all that match, and the job page has a button for each that
 applies. An action on more than CONFIRMATION_THRESHOLD selected jobs, or on all that match, first shows a confirmation
-page. Jobs locked by another transaction are skipped and counted. Every change is recorded in the admin history.
+page, and so does a requeue of jobs that are scheduled for later. Jobs locked by another transaction are skipped and
+counted. Every change is recorded in the admin history.
 
 Permissions are checked both when an action is offered and when it is submitted. The changes themselves are methods of
 `JobQuerySet`; the messages are in `action_labels`, and the forms in `action_forms`.
@@ -27,16 +28,18 @@ from django.template.response import TemplateResponse
 from django.urls import URLPattern, path
 from django.utils import timezone
 from django.utils.decorators import method_decorator
+from django.utils.html import format_html
 from django.views.decorators.debug import sensitive_post_parameters
 
 from django_pgqueue.core.backends import our_backends
 from django_pgqueue.core.formatting import AtLeast
+from django_pgqueue.core.states import Status
 from django_pgqueue.exceptions import JobBusy, JobKeyHeld
 from django_pgqueue.models import Job
 from django_pgqueue.models.calls import call_of
 from django_pgqueue.models.dependencies import failed_dependencies_of
 from django_pgqueue.models.effects import holding_effect
-from django_pgqueue.models.querysets import Changed, JobQuerySet
+from django_pgqueue.models.querysets import Changed, JobQuerySet, times_to_keep
 from django_pgqueue.models.slices import has_id
 
 from . import job_detail
@@ -49,6 +52,8 @@ from .action_labels import (
     DISCARD,
     EDIT,
     HOLD,
+    KEEP_TIME,
+    KEEP_TIME_ONE,
     KEY_HELD,
     KEY_HELD_ONE,
     MOVE,
@@ -62,7 +67,7 @@ from .action_labels import (
     ActionLabels,
 )
 from .changelist import JobChangeList, count_in
-from .display import seconds_between
+from .display import datetime_html, seconds_between
 from .history import log_many
 from .readonly import ReadOnlyAdmin
 
@@ -213,10 +218,12 @@ class JobActionsAdmin(ReadOnlyAdmin):
     def requeue_dependencies_view(self, request: HttpRequest, object_id: str) -> HttpResponse:
         if request.method != "POST":
             return HttpResponseNotAllowed(["POST"])
+        job_url = self._job_url(request, object_id)
         if job := self._job_for_action(request, object_id, REQUEUE):
             failed = self.get_queryset(request).filter(pk__in=failed_dependencies_of(job).values("pk"))
-            self._change_many(request, [failed], REQUEUE, {})
-        return HttpResponseRedirect(self._job_url(request, object_id))
+            if confirmation := self._run_on_many(request, failed, REQUEUE, job_url):
+                return confirmation
+        return HttpResponseRedirect(job_url)
 
     def _job_for_action(self, request: HttpRequest, object_id: str, action: ActionLabels) -> Job | None:
         if not (self.has_view_permission(request) and self.has_action_permission(request, action)):
@@ -272,10 +279,15 @@ class JobActionsAdmin(ReadOnlyAdmin):
         if request.resolver_match is not None and "object_id" in request.resolver_match.kwargs:
             job = job_detail.load_job(queryset)  # it contains only the job of this page
             return self._run_on_job(request, job, action) if job else None
-        is_confirmed = request.POST.get("confirmed") == "yes"
+        return self._run_on_many(request, queryset, action, request.get_full_path())
+
+    def _run_on_many(
+        self, request: HttpRequest, queryset: models.QuerySet, action: ActionLabels, back_url: str
+    ) -> HttpResponse | None:
+        is_confirmed = _is_confirmed(request)
         form = self._bulk_form(action, request.POST if is_confirmed else None)
-        if (not form.is_valid()) if is_confirmed else _needs_confirmation(request, action):
-            return self._confirmation(request, queryset, action, form)
+        if (not form.is_valid()) if is_confirmed else _needs_confirmation(request, queryset, action):
+            return self._confirmation(request, queryset, action, form, back_url)
         options = form.options() if is_confirmed else {}
         try:
             self._change_many(request, self._parts(request, queryset, action, options), action, options)
@@ -284,8 +296,8 @@ class JobActionsAdmin(ReadOnlyAdmin):
         return None
 
     def _run_on_job(self, request: HttpRequest, job: Job, action: ActionLabels) -> HttpResponse | None:
-        if action in HAVE_FORMS:
-            return self._job_form(request, job, action)
+        if (form := self._form_for_job(request, job, action)) is not None:
+            return self._job_form(request, job, action, form)
         try:
             result = self._change_one(request, job, action, {})
         except ValueError as error:
@@ -297,10 +309,24 @@ class JobActionsAdmin(ReadOnlyAdmin):
             return HttpResponseRedirect(self._with_filters(request, self.url("changelist")))
         return None
 
-    def _job_form(self, request: HttpRequest, job: Job, action: ActionLabels) -> HttpResponse | None:
+    def _form_for_job(self, request: HttpRequest, job: Job, action: ActionLabels) -> ActionForm | None:
+        """Return the form of *action*, or ``None`` if it needs no input for *job*."""
+        data = request.POST if request.method == "POST" else None
+        is_scheduled = action in (REQUEUE, EDIT) and times_to_keep(self.get_queryset(request).filter(pk=job.pk))
+        form: ActionForm
+        if action is EDIT:
+            form = EditForm(data, job, is_raw="raw" in request.GET)
+        elif is_scheduled:  # the button on the job's page posts too, which must not count as a cleared checkbox
+            form = ActionForm(data if _is_confirmed(request) else None)
+        else:
+            return self._bulk_form(action, data) if action is MOVE else None
+        if is_scheduled:
+            form.offer_keep_time(format_html(str(KEEP_TIME_ONE), time=datetime_html(job.available_at)))
+        return form
+
+    def _job_form(self, request: HttpRequest, job: Job, action: ActionLabels, form: ActionForm) -> HttpResponse | None:
         """Show the form of *action* until it has been applied to *job*, so that no input is lost."""
-        data, call = request.POST if request.method == "POST" else None, call_of(job)
-        form = EditForm(data, job, is_raw="raw" in request.GET) if action is EDIT else self._bulk_form(action, data)
+        call = call_of(job)
         if form.is_valid():
             try:
                 if self._change_one(request, job, action, form.options()) is not None:
@@ -308,13 +334,15 @@ class JobActionsAdmin(ReadOnlyAdmin):
             except ValueError as error:
                 form.add_error(None, call.scrub(str(error)))
         context = {
-            **self.page_context(request, action.title),
+            **self.page_context(request, action.button if action is REQUEUE else action.title),
             "action": action,
             "form": form,
             "job": job,
             "call": call,
             "last_error": call.scrub(job.last_error or "") if action is EDIT else "",
             "job_url": self._job_url(request, str(job.pk)),
+            # Django's own action menu posts a requeue to the job's page.
+            "form_url": self._job_url(request, str(job.pk), action.name) if action is REQUEUE else "",
         }
         return TemplateResponse(request, "admin/django_pgqueue/job/action_form.html", context)
 
@@ -325,14 +353,14 @@ class JobActionsAdmin(ReadOnlyAdmin):
         return MoveForm(data, set().union(*queues) if queues and all(queues) else None)
 
     def _parts(
-        self, request: HttpRequest, queryset: JobQuerySet, action: ActionLabels, options: dict[str, Any]
+        self, request: HttpRequest, queryset: models.QuerySet, action: ActionLabels, options: dict[str, Any]
     ) -> Sequence[models.QuerySet]:
         """Return the jobs to change, oldest slice first. Millions that match may be in other statuses."""
         if not selects_across(request):
             return [queryset]
         applicable = queryset.filter(status__in=action.from_statuses)
         # A limit or a period applies to all jobs together, and a later slice could contain the copies of earlier jobs.
-        if action is RUN_AGAIN or (action is REQUEUE and options):
+        if action is RUN_AGAIN or options.keys() & {"limit", "spread"}:
             return [applicable]
         return list(self._changelist(request).parts(applicable))[::-1]
 
@@ -385,7 +413,7 @@ class JobActionsAdmin(ReadOnlyAdmin):
     # Confirmation and redirects
 
     def _confirmation(
-        self, request: HttpRequest, queryset: models.QuerySet, action: ActionLabels, form: ActionForm
+        self, request: HttpRequest, queryset: models.QuerySet, action: ActionLabels, form: ActionForm, back_url: str
     ) -> HttpResponse:
         if action is RUN_NOW:
             queryset = queryset.filter(available_at__gt=Now())
@@ -399,6 +427,9 @@ class JobActionsAdmin(ReadOnlyAdmin):
         jobs = Job.objects.using(self.database).filter(has_id(ids)).dry_run()
         outcome = Changed(len(ids), 0, 0) if action is MOVE else getattr(jobs, action.name)()
         is_capped = isinstance(matching, AtLeast) and len(ids) >= matching
+        may_have_more_cancelled = is_capped and request.GET.get("status") != Status.FAILED
+        if action is REQUEUE and (may_have_more_cancelled or times_to_keep(jobs)):
+            form.offer_keep_time(str(KEEP_TIME))
         context = {
             **self.page_context(request, action.title),
             "action": action,
@@ -410,7 +441,7 @@ class JobActionsAdmin(ReadOnlyAdmin):
             "can_change": is_capped or bool(outcome),
             "key_held": outcome.key_held,
             "conditions": changelist.conditions() if changelist else [],
-            "list_url": request.get_full_path(),
+            "list_url": back_url,
         }
         return TemplateResponse(request, "admin/django_pgqueue/job/confirm.html", context)
 
@@ -445,8 +476,14 @@ def _remove_action_choices(context: dict[str, Any]) -> None:
         context["action_form"] = None
 
 
-def _needs_confirmation(request: HttpRequest, action: ActionLabels) -> bool:
-    return action is MOVE or selects_across(request) or len(_selected(request)) > CONFIRMATION_THRESHOLD
+def _needs_confirmation(request: HttpRequest, jobs: models.QuerySet, action: ActionLabels) -> bool:
+    if action is MOVE or selects_across(request) or len(_selected(request)) > CONFIRMATION_THRESHOLD:
+        return True
+    return action is REQUEUE and bool(times_to_keep(jobs))
+
+
+def _is_confirmed(request: HttpRequest) -> bool:
+    return request.POST.get("confirmed") == "yes"
 
 
 def selects_across(request: HttpRequest) -> bool:

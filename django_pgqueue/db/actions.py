@@ -21,6 +21,7 @@ from django_pgqueue.core.conf import shared_notify_mode
 from django_pgqueue.core.errors import get_class_path, truncate
 from django_pgqueue.core.history import MAX_HISTORY_ENTRIES, MAX_OPERATOR_CHARS
 from django_pgqueue.core.keys import REPLACING
+from django_pgqueue.core.parsing import parse_boolean
 from django_pgqueue.core.states import LIVE, WAITING, Status
 from django_pgqueue.core.task_options import options_of
 from django_pgqueue.exceptions import TaskCancelled
@@ -229,6 +230,23 @@ RESET_SQL = """attempts = 0,
            expires_at = NULL,
            cancel_reason = NULL"""
 
+# The jobs that are due later, except for retries. After a failure, a job is waiting for its backoff unless the task
+# snoozed on its last claim, which records no attempt.
+SCHEDULED_SQL = """
+SELECT id
+  FROM django_pgqueue_job AS job
+ WHERE id = ANY(%(ids)s::bigint[])
+   AND available_at > clock_timestamp()
+   AND (attempts = 0 OR snoozes > 0 AND (
+           SELECT count(*) = 0
+             FROM django_pgqueue_jobattempt AS attempt
+            WHERE attempt.job_id = job.id AND attempt.started_at >= job.claimed_at
+       ))
+"""
+
+# The status is checked under the row lock, because a job may have been cancelled since SCHEDULED_SQL read it.
+KEEPS_TIME_SQL = "status = 'cancelled' AND id = ANY(%(scheduled_ids)s::bigint[])"
+
 # Whether another live job has the key of `job`. The planner may turn EXISTS into a join with all keyed jobs. With
 # LIMIT 1, it expects an early match and scans the table if many finished jobs have the same key, as a schedule's do.
 _KEY_IS_HELD_SQL = """(
@@ -258,7 +276,11 @@ WITH locked AS MATERIALIZED (
 ), requeued AS (
     UPDATE django_pgqueue_job
        SET status = 'pending',
-           available_at = GREATEST(clock_timestamp(), to_timestamp((%(due_times)s::jsonb ->> id::text)::float8)),
+           available_at = GREATEST(
+               clock_timestamp(),
+               to_timestamp((%(due_times)s::jsonb ->> id::text)::float8),
+               CASE WHEN {KEEPS_TIME_SQL} THEN available_at END
+           ),
            {RESET_SQL},
            {history_sql("requeue")}
      WHERE id = ANY(ARRAY(SELECT id FROM first))
@@ -380,17 +402,29 @@ def cancel(connection: Connection, ids: Sequence[int], by: str = "") -> ChangedJ
 
 
 def requeue(
-    connection: Connection, ids: Sequence[int], by: str = "", due_times: Mapping[int, float] | None = None
+    connection: Connection,
+    ids: Sequence[int],
+    by: str = "",
+    due_times: Mapping[int, float] | None = None,
+    *,
+    keep_time: bool = False,
 ) -> ChangedJobs:
     """
     Make the failed and cancelled jobs among *ids* due, with their attempts reset.
 
-    They are due now, except those that have a Unix timestamp in *due_times*.
+    They are due now, except those that have a Unix timestamp in *due_times*. With *keep_time*, a cancelled job
+    that is `scheduled` is due no earlier than it was.
 
     Raise a unique violation (23505) if another transaction takes one of their keys concurrently.
     """
     times = {job_id: due_times.get(job_id) for job_id in ids} if due_times else {}
-    return apply(connection, REQUEUE_SQL, ids, by, due_times=json.dumps(times))
+    scheduled_ids = scheduled(connection, ids) if keep_time else []
+    return apply(connection, REQUEUE_SQL, ids, by, due_times=json.dumps(times), scheduled_ids=scheduled_ids)
+
+
+def scheduled(connection: Connection, ids: Sequence[int]) -> list[int]:
+    """Return those of the jobs *ids* whose time hasn't come, unless that time is the end of a retry's backoff."""
+    return [job_id for (job_id,) in fetch(connection, SCHEDULED_SQL, {"ids": list(ids)})] if ids else []
 
 
 def run_again(connection: Connection, ids: Sequence[int], by: str = "") -> ChangedJobs:
@@ -467,6 +501,12 @@ REQUEUE = Action(requeue, (Status.FAILED, Status.CANCELLED))
 RUN_AGAIN = Action(run_again, (Status.DONE,))
 DISCARD = Action(LOCK_DEAD_LETTERS_SQL, (Status.FAILED,), deletes=True, explain=partial(_count, sql=STILL_DEAD_SQL))
 MOVE_STATUSES = WAITING
+
+
+def requeue_with(keep_time: bool, due_times: Mapping[int, float] | None = None) -> Action:
+    """Return the action that calls `requeue` with these options. Raise ``ValueError`` for an invalid *keep_time*."""
+    keep_time = parse_boolean(keep_time, "keep_time")
+    return REQUEUE._replace(statement=partial(requeue, due_times=due_times, keep_time=keep_time))
 
 
 def move_to(queue_name: str | None, priority: int | None) -> Action:

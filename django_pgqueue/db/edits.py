@@ -39,14 +39,18 @@ WITH requeued AS (
            ) = (
                SELECT new.args::jsonb, new.kwargs::jsonb, new.arg_types::jsonb, new.if_exists, new.job_key,
                       new.lane, new.lane_limit, new.lane_rate, new.lane_seconds, new.lane_waits,
-                      CASE WHEN new.lane IS NULL OR new.lane = job.lane THEN 'pending' ELSE 'blocked' END, NULL, NULL,
+                      CASE WHEN new.lane IS NULL OR new.lane = job.lane THEN 'pending' ELSE 'blocked' END,
+                      -- As for an enqueue: it joins its group when it is due, unless it is debounced and ordered.
+                      CASE WHEN new.lane IS NULL OR new.if_exists = 'debounce' AND new.lane_limit IS NULL THEN NULL
+                           WHEN {actions.KEEPS_TIME_SQL} THEN 'scheduled' END,
+                      NULL,
                       CASE WHEN job.dependency_wait IS NOT NULL THEN '{{}}'::jsonb END
                  FROM jsonb_to_record(%(jobs)s::jsonb -> id::text) AS new(
                           args text, kwargs text, arg_types text, if_exists text, job_key text,
                           lane text, lane_limit smallint, lane_rate int, lane_seconds float8, lane_waits bool
                       )
            ),
-           available_at = clock_timestamp(),
+           available_at = GREATEST(clock_timestamp(), CASE WHEN {actions.KEEPS_TIME_SQL} THEN available_at END),
            {actions.RESET_SQL},
            {actions.history_sql("edit_and_requeue", "jsonb_build_object('args', args, 'kwargs', kwargs)")}
      WHERE id = ANY(%(ids)s::bigint[])
@@ -71,10 +75,11 @@ class StoredCall(NamedTuple):
 
 @dataclass(frozen=True)
 class Editor:
-    """Applies *edit* to jobs. *max_bytes* has the size limit for arguments by backend."""
+    """Applies *edit* to jobs. *max_bytes* has the size limit for arguments by backend. See also `actions.requeue`."""
 
     edit: Edit
     max_bytes: Mapping[str, int]
+    keep_time: bool = False
 
     @property
     def action(self) -> actions.Action:
@@ -123,7 +128,10 @@ class Editor:
             if (key := (job.task_path, job.keys.job_key)) not in taken or job.keys.job_key is None:
                 taken.add(key)
                 values[job.id] = job._asdict() | job.keys.columns
-        return actions.apply(connection, EDIT_SQL, list(values), by, jobs=json.dumps(values))
+        scheduled_ids = actions.scheduled(connection, ids) if self.keep_time else []
+        return actions.apply(
+            connection, EDIT_SQL, list(values), by, jobs=json.dumps(values), scheduled_ids=scheduled_ids
+        )
 
     def _explain(self, connection: Connection, ids: Sequence[int]) -> tuple[int, int]:
         jobs = self.preview(connection, ids)

@@ -290,12 +290,14 @@ class Job(models.Model):
         return read_history(self.history)
 
     @alters_data
-    def requeue(self, *, by: str = "") -> Changed:
+    def requeue(self, *, keep_time: bool = False, by: str = "") -> Changed:
         """
         Reset the attempts of this failed or cancelled job and make it available now::
 
             if job.requeue():
                 job.refresh_from_db()
+
+        With *keep_time*, a cancelled job whose time hasn't come keeps that time, unless it was waiting for a retry.
 
         The result is true if the job was changed, and false if the action does not apply to its status. The instance is
         not refreshed. *by* names the operator in the job's history.
@@ -304,7 +306,7 @@ class Job(models.Model):
         inserting the same job key. Raises `JobKeyHeld` if a live job has that key. The caller's transaction remains
         usable.
         """
-        return self._change(actions.REQUEUE, by)
+        return self._change(actions.requeue_with(keep_time), by)
 
     @alters_data
     def hold(self, *, by: str = "") -> Changed:
@@ -348,6 +350,7 @@ class Job(models.Model):
         *,
         args: Sequence[Any] | None = None,
         kwargs: Mapping[str, Any] | None = None,
+        keep_time: bool = False,
         by: str = "",
     ) -> Changed:
         """
@@ -358,11 +361,11 @@ class Job(models.Model):
         *changes* has new values by parameter name, also for arguments that were passed by position. *args* and *kwargs*
         replace all positional or keyword arguments first. Text in the place of a UUID, date or other typed value is
         read as that type. Keys that were computed from the arguments are computed again. The history keeps the old
-        call.
+        call. *keep_time* is as for `requeue`.
 
         Raises ``ValueError`` if the task is unknown or the new call is invalid, and the exceptions of `requeue`.
         """
-        return self._change(editor_for(changes, args, kwargs).action, by)
+        return self._change(editor_for(changes, args, kwargs, keep_time).action, by)
 
     @alters_data
     def run_again(self, *, by: str = "") -> Self | None:

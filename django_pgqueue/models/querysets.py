@@ -2,11 +2,12 @@
 
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from functools import partial
+from datetime import datetime
 from typing import Any, NamedTuple, Self
 
 from django.db import connections, models, transaction
 from django.db.models import OuterRef, Subquery
+from django.db.models.functions import Now
 from django.db.utils import IntegrityError, OperationalError
 
 from django_pgqueue import registry
@@ -14,7 +15,14 @@ from django_pgqueue.compat import Task, alters_data
 from django_pgqueue.core.backends import our_backends
 from django_pgqueue.core.conf import MAX_QUEUE_NAME_LENGTH, is_queue_name
 from django_pgqueue.core.edits import Edit
-from django_pgqueue.core.parsing import MAX_SECONDS, Duration, parse_duration, parse_integer, parse_status
+from django_pgqueue.core.parsing import (
+    MAX_SECONDS,
+    Duration,
+    parse_boolean,
+    parse_duration,
+    parse_integer,
+    parse_status,
+)
 from django_pgqueue.core.states import FINISHED, LIVE, Status
 from django_pgqueue.db import actions, edits, pruning
 from django_pgqueue.db.base import execute, fetch, is_lock_conflict, sqlstate_of
@@ -154,6 +162,7 @@ class JobQuerySet(QueueQuerySet[M]):
         *,
         limit: int | None = None,
         spread: Duration | None = None,
+        keep_time: bool = False,
         by: str = "",
     ) -> Changed:
         """
@@ -162,14 +171,18 @@ class JobQuerySet(QueueQuerySet[M]):
         With *limit*, take only that many jobs, by priority and then age. With *spread*, they become due in that order
         at even intervals over this period, except those with ``on_failure="wait"``, for which other jobs are waiting.
 
+        With *keep_time*, a cancelled job whose time hasn't come keeps that time, unless it was waiting for a retry. If
+        *spread* gives it a later time, that one applies.
+
         A job is left out if a live job has its job key. Of several jobs with the same key, only one is requeued: the
         last with ``if_exists="replace"`` or ``"debounce"``, otherwise the first. A job whose key an uncommitted
         transaction has inserted counts as busy, and so may other jobs of its batch.
         """
         if limit is None and spread is None:
-            return self._change(actions.REQUEUE, each_batch, by, self._superseded(actions.REQUEUE))
+            return self._change(actions.requeue_with(keep_time), each_batch, by, self._superseded(actions.REQUEUE))
         limit = None if limit is None else parse_integer(limit, "limit", minimum=1)
-        return self._requeue_gradually(limit, 0 if spread is None else parse_duration(spread, "spread"), each_batch, by)
+        seconds = 0 if spread is None else parse_duration(spread, "spread")
+        return self._requeue_gradually(limit, seconds, keep_time, each_batch, by)
 
     @alters_data
     def edit_and_requeue(
@@ -178,6 +191,7 @@ class JobQuerySet(QueueQuerySet[M]):
         *,
         args: Sequence[Any] | None = None,
         kwargs: Mapping[str, Any] | None = None,
+        keep_time: bool = False,
         each_batch: EachBatch | None = None,
         by: str = "",
     ) -> Changed:
@@ -187,7 +201,7 @@ class JobQuerySet(QueueQuerySet[M]):
         Raise ``ValueError``, before changing any job, if the new call of one of them is invalid.
         """
         using = self._write_alias
-        editor = editor_for(changes, args, kwargs)
+        editor = editor_for(changes, args, kwargs, keep_time)
         keyed = [
             (job.id, job.task_path, job.keys.job_key, job.if_exists)
             for ids in self.using(using)._batches_of_ids(status__in=actions.REQUEUE.from_statuses)
@@ -267,7 +281,9 @@ class JobQuerySet(QueueQuerySet[M]):
                     f"Use one of: {', '.join(sorted(map(str, backend.queues)))}."
                 )
 
-    def _requeue_gradually(self, limit: int | None, seconds: float, each_batch: EachBatch | None, by: str) -> Changed:
+    def _requeue_gradually(
+        self, limit: int | None, seconds: float, keep_time: bool, each_batch: EachBatch | None, by: str
+    ) -> Changed:
         using = self._write_alias
         jobs, key_held = self._requeue_order()
         jobs = jobs[:limit]
@@ -275,7 +291,7 @@ class JobQuerySet(QueueQuerySet[M]):
         due_times = {
             job.pk: start + seconds * index / len(jobs) for index, job in enumerate(jobs) if not job.lane_waits
         }
-        action = actions.REQUEUE._replace(statement=partial(actions.requeue, due_times=due_times))
+        action = actions.requeue_with(keep_time, due_times)
         results = [self._apply(action, ids, each_batch, by) for ids in _chunks([job.pk for job in jobs])]
         return _add(Changed(0, 0, 0, key_held), *results)
 
@@ -357,11 +373,18 @@ class JobQuerySet(QueueQuerySet[M]):
 
 
 def editor_for(
-    changes: Mapping[str, Any] | None, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None
+    changes: Mapping[str, Any] | None, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None, keep_time: bool
 ) -> edits.Editor:
     """Validate the arguments of ``edit_and_requeue()``."""
     max_bytes = {backend.alias: backend.settings.max_json_bytes for backend in our_backends()}
-    return edits.Editor(Edit(changes, args, kwargs), max_bytes)
+    return edits.Editor(Edit(changes, args, kwargs), max_bytes, parse_boolean(keep_time, "keep_time"))
+
+
+def times_to_keep(jobs: models.QuerySet) -> dict[int, datetime]:
+    """Return the due times that a requeue of *jobs* keeps only with *keep_time*, by job id."""
+    due_later = jobs.filter(status=Status.CANCELLED, available_at__gt=Now()).order_by()
+    times = dict(due_later.values_list("pk", "available_at"))
+    return {job_id: times[job_id] for job_id in actions.scheduled(connections[jobs.db], list(times))}
 
 
 def _add(*results: Changed) -> Changed:

@@ -301,7 +301,8 @@ def test_confirmation_counts_are_capped(admin, monkeypatch):
         page = text_of(run_action(admin, "requeue", Job(pk=1), select_across="1"))
 
     assert page.count("10+") == 3
-    assert [sql for sql in map(sql_of, statements) if "COUNT(" in sql.upper() and "LIMIT" not in sql] == []
+    counts = [sql for sql in map(sql_of, statements) if "COUNT(" in sql.upper()]
+    assert [sql for sql in counts if "LIMIT" not in sql and "WHERE id = ANY(" not in sql] == []
 
 
 @pytest.mark.system

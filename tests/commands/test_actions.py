@@ -206,3 +206,38 @@ def test_workers_that_cannot_be_drained_are_reported(pgqueue):
         pgqueue("workers", "--drain", "web1")
 
     assert not Worker.objects.exclude(drained_at=None).exists()
+
+
+@pytest.mark.parametrize("words", [["requeue"], ["edit", "--set", "b=3"]], ids=["requeue", "edit"])
+class TestJobsScheduledForLater:
+    @pytest.fixture(autouse=True)
+    def _jobs(self):
+        self.later = make_job("cancelled", args=[1, 2], available_at=TOMORROW, job_key="later")
+        self.retry = make_job("cancelled", args=[1, 2], available_at=TOMORROW, attempts=1)
+
+    def test_keep_time_lets_only_the_retry_run(self, pgqueue, words):
+        assert pgqueue(*words, "--all", "--keep-time") == "2 requeued\n"
+
+        assert [int(result.id) for result in run_jobs()] == [self.retry.pk]
+        assert row(self.later.pk, "status", "available_at") == ("pending", TOMORROW)
+
+    def test_the_default_says_that_it_brings_them_forward(self, pgqueue, words):
+        assert "Up to 1 job scheduled for later would be brought forward" in pgqueue(*words, "--all", "--dry-run")
+        assert "1 job scheduled for later was brought forward, because --keep-time" in pgqueue(*words, "--all")
+
+        assert len(run_jobs()) == 2
+
+    def test_json_has_the_count(self, pgqueue, words):
+        assert json.loads(pgqueue(*words, "--all", "--json"))["brought_forward"] == 1
+
+    def test_a_job_that_stays_cancelled_is_not_counted(self, pgqueue, words):
+        make_job(job_key="later")
+
+        assert "forward" not in pgqueue(*words, "--all")
+
+
+def test_a_job_that_the_spread_delays_further_is_not_brought_forward(pgqueue):
+    for _ in range(3):
+        make_job("cancelled", available_at=TOMORROW)
+
+    assert "2 jobs scheduled for later were brought forward" in pgqueue("requeue", "--all", "--spread", "2d")

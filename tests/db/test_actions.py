@@ -454,15 +454,15 @@ def test_uncommitted_key_makes_its_job_busy_without_a_long_wait(monkeypatch):
 def test_bulk_requeue_never_makes_an_enqueue_the_deadlock_victim(monkeypatch):
     """The transaction that has waited longest detects the deadlock and fails. That must not be the enqueue."""
     wanted, *taken = [dead_letter(f"key {number}") for number in range(41)]
-    change, is_taken = actions.REQUEUE.change, threading.Event()
+    change, is_taken = actions.requeue, threading.Event()
 
-    def change_and_tell(asked, ids, by):
-        done = change(asked, ids, by)
+    def change_and_tell(asked, ids, by, **options):
+        done = change(asked, ids, by, **options)
         if wanted.pk in done:
             is_taken.set()
         return done
 
-    monkeypatch.setattr(actions, "REQUEUE", actions.REQUEUE._replace(statement=change_and_tell))
+    monkeypatch.setattr(actions, "requeue", change_and_tell)
     with transaction.atomic():
         nothing.enqueue_many([[]] * 40, job_keys=[job.job_key for job in taken])
         with connection.cursor() as cursor:

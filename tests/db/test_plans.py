@@ -483,6 +483,8 @@ def test_a_recovery_finds_its_rows_by_the_primary_key_without_a_join(table, coun
 @pytest.mark.parametrize("count", [1, 50, 1000])
 def test_a_requeue_finds_its_rows_by_the_primary_key(table, count):
     parameters = {"ids": table.ids("failed", count), "notify": "asleep", "by": "", "due_times": "{}"}
+    parameters["scheduled_ids"] = parameters["ids"]
+    check(table, actions.SCHEDULED_SQL, parameters, job=[PRIMARY_KEY], attempts=[ATTEMPTS], buffers=40 + 30 * count)
     check(table, actions.REQUEUE_SQL, parameters, job=[PRIMARY_KEY, JOB_KEY], buffers=40 + 30 * count)
     left = {"ids": parameters["ids"], "statuses": ["failed", "cancelled"]}
     check(table, actions.UNCHANGED_SQL, left, job=[PRIMARY_KEY, JOB_KEY], buffers=40 + 30 * count)

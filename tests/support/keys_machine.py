@@ -392,6 +392,9 @@ class KeysMachine(RuleBasedStateMachine):
             kind = "expire with effect" if job.has_open_effect else "expire"
         job.attempts -= kind in ("snooze", "hold", "release", "outage", "expire", "expire with effect")
         job.claims -= kind in ("release", "outage") and job.claims == 1
+        job.has_snoozed |= kind == "snooze"
+        if kind == "retry":
+            job.failed_claim = job.claimed
         if kind in ("release", "unreadable", "expire"):
             model.refund(job.start)
         match kind:
@@ -456,6 +459,7 @@ class KeysMachine(RuleBasedStateMachine):
             else:
                 delay = 16 * round((available[job.id].timestamp() - self.model.now) / 16) + 16
                 self.jobs.filter(pk=job.id).update(available_at=datetime.fromtimestamp(self.model.now + delay, UTC))
+                job.failed_claim = job.claimed
                 self.model.run_again(job, delay)
 
     @precondition(lambda self: any(map(self.model.is_overdue, self.model.having(*LIVE))))
@@ -537,48 +541,65 @@ class KeysMachine(RuleBasedStateMachine):
         self.model.leave(job, "cancelled")
 
     @has(*UNSUCCESSFUL)
-    @rule(number=st.none() | picks)
-    def requeue(self, number):
+    @rule(number=st.none() | picks, keep_time=st.booleans())
+    def requeue(self, number, keep_time):
         jobs = self.one_or_all(number, *UNSUCCESSFUL)
         for job in self.model.one_of_each_key(jobs):
-            self.model.reactivate(job)
+            self.model.reactivate(job, keep_time)
 
-        self.rows(jobs).requeue()
+        self.rows(jobs).requeue(keep_time=keep_time)
 
         self.update_limits()
 
     @has(*UNSUCCESSFUL)
-    @rule(limit=st.sampled_from([None, 1, 2]), spread=st.sampled_from([0, 105]))
-    def requeue_gradually(self, limit, spread):
+    @rule(limit=st.sampled_from([None, 1, 2]), spread=st.sampled_from([0, 105]), keep_time=st.booleans())
+    def requeue_gradually(self, limit, spread, keep_time):
         model, requeued = self.model, set()
         jobs = sorted(model.having(*UNSUCCESSFUL), key=lambda job: (-job.priority, job.place))
         possible = len(model.one_of_each_key(jobs))
+        earliest = {job: model.due_after_requeue(job, keep_time) for job in jobs}
 
-        self.jobs.requeue(requeued.update, limit=limit, spread=spread)
+        self.jobs.requeue(requeued.update, limit=limit, spread=spread, keep_time=keep_time)
 
         assert len(requeued) == min(limit or possible, possible)
         available = {pk: at.timestamp() for pk, at in self.jobs.values_list("pk", "available_at")}
         for job in jobs:
             if job.id in requeued:
                 assert model.holder(job) is None
-                assert model.now <= available[job.id] <= model.now + spread * (not job.stops_order)
+                latest = max(earliest[job], model.now + spread * (not job.stops_order))
+                assert earliest[job] <= available[job.id] <= latest
                 model.reactivate(job)
                 job.available = available[job.id]
         for lane in {model.lane(job) for job in jobs if model.is_ordered(job)}:
             line = [job for job in jobs if model.lane(job) == lane and TASKS[job.name].on_failure != "wait"]
+            line = [job for job in line if earliest[job] == model.now]
             times = [job.available if job.id in requeued else float("inf") for job in line if not model.job_key(job)]
             assert times == sorted(times), "safety: an order is requeued out of turn"
         self.update_limits()
 
     @has(*UNSUCCESSFUL)
+    @rule(number=picks, step=st.sampled_from([1, 2]), keep_time=st.booleans())
+    def edit(self, number, step, keep_time):
+        self.edit_job(self.pick(number, *UNSUCCESSFUL), step, keep_time)
+
+    @precondition(lambda self: any(job.available > self.model.now for job in self.model.having(*LIVE)))
     @rule(number=picks, step=st.sampled_from([1, 2]))
-    def edit(self, number, step):
-        job = self.pick(number, *UNSUCCESSFUL)
+    def correct_job_that_is_due_later(self, number, step):
+        """The separate rules rarely cancel and edit the same job before it is due."""
+        jobs = [job for job in self.model.having(*LIVE) if job.available > self.model.now]
+        job = jobs[number % len(jobs)]
+        self.cancel_in_model(job)
+        assert self.rows([job]).cancel()
+
+        self.edit_job(job, step, keep_time=True)
+
+    def edit_job(self, job, step, keep_time):
         self.versions += step
 
-        result = self.rows([job]).edit_and_requeue({"version": self.versions})
+        result = self.rows([job]).edit_and_requeue({"version": self.versions}, keep_time=keep_time)
 
-        assert (result.changed, result.key_held) == ((1, 0) if self.model.edit(job, self.versions) else (0, 1))
+        is_edited = self.model.edit(job, self.versions, keep_time)
+        assert (result.changed, result.key_held) == ((1, 0) if is_edited else (0, 1))
         self.update_limits()
 
     @has("done")

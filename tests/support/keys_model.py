@@ -37,6 +37,8 @@ class Job:
     is_first: bool = False  # it had stopped its ordered group
     start: "Start | None" = None  # of its last claim
     claimed: float = 0.0
+    failed_claim: float | None = None  # when the last claim began that ended in a retry
+    has_snoozed: bool = False
     expires: float = NEVER
     cancel_reason: str | None = None
     depends_on: list["Job"] = field(default_factory=list, repr=False)  # a deleted job keeps its last status
@@ -276,10 +278,15 @@ class Model:
 
     # ---- operators
 
-    def reactivate(self, job):
+    def due_after_requeue(self, job, keep_time):
+        is_retry = job.attempts and (not job.has_snoozed or job.failed_claim == job.claimed)
+        return max(job.available, self.now) if keep_time and job.status == "cancelled" and not is_retry else self.now
+
+    def reactivate(self, job, keep_time=False):
         """Unhold or requeue *job*."""
         if job.status != "held":
-            job.attempts, job.claims, job.available, job.expires, job.cancel_reason = 0, 0, self.now, NEVER, None
+            job.available = self.due_after_requeue(job, keep_time)
+            job.attempts, job.claims, job.has_snoozed, job.expires, job.cancel_reason = 0, 0, False, NEVER, None
         job.status, job.is_first, job.stops_order = "dependent" if job.awaits else "waiting", job.stops_order, False
 
     def one_of_each_key(self, jobs):
@@ -291,14 +298,14 @@ class Model:
                 by_key[key] = job
         return sorted(by_key.values(), key=lambda job: job.id)
 
-    def edit(self, job, version):
+    def edit(self, job, version, keep_time):
         """Requeue *job* with another argument. Return whether its new key was free."""
         edited = replace(job, version=version)
         if self.holder(edited):
             return False
         job.stops_order &= self.lane(edited) == self.lane(job)
         job.version = version
-        self.reactivate(job)
+        self.reactivate(job, keep_time)
         return True
 
     def copy(self, job):

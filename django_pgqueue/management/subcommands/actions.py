@@ -2,7 +2,7 @@
 
 import argparse
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -14,7 +14,7 @@ from django_pgqueue.db import actions
 from django_pgqueue.models import Job
 from django_pgqueue.models.calls import calls_by_id
 from django_pgqueue.models.dependencies import failed_dependencies_of
-from django_pgqueue.models.querysets import Changed, JobQuerySet
+from django_pgqueue.models.querysets import Changed, JobQuerySet, times_to_keep
 
 from ..arguments import Merge, add_option, check_queues, parsed_by
 from . import filters
@@ -81,6 +81,10 @@ def add_subcommands(subparsers: Any) -> None:
     _add_requeue_options(subparsers.choices["requeue"])
     _add_move_options(subparsers.choices["move"])
     _add_edit_options(subparsers.choices["edit"])
+    for name in ("requeue", "edit"):
+        subparsers.choices[name].add_argument(
+            "--keep-time", action="store_true", help="keep the time of cancelled jobs that are scheduled for later"
+        )
 
 
 def _add_requeue_options(parser: CommandParser) -> None:
@@ -119,6 +123,8 @@ def change_jobs(name: str, command: Invocation) -> None:
         command.print(command.outcome(_summary(JOB_ACTIONS[name], changed, missing)))
         for original, copy in details.get("copies", {}).items():
             command.print(f"Job {original} is repeated as job {copy}.")
+        if count := details.get("brought_forward"):
+            command.print(_brought_forward_text(command, count))
     if changed.changed < min(len(ids), command.options.get("limit") or len(ids)):
         raise SystemExit(1)
 
@@ -151,9 +157,9 @@ def _apply(name: str, command: Invocation, jobs: JobQuerySet[Job]) -> tuple[Chan
     options, by = command.options, command.operator
     match name:
         case "requeue":
-            return jobs.requeue(limit=options["limit"], spread=options["spread"], by=by), {}
+            return _requeue(command, jobs, partial(jobs.requeue, limit=options["limit"], spread=options["spread"]))
         case "edit":
-            return _edit_and_requeue(command, jobs), {}
+            return _requeue(command, jobs, partial(jobs.edit_and_requeue, **_edit_arguments(command, jobs)))
         case "move":
             if options["to_queue"] is None and options["to_priority"] is None:
                 raise CommandError("Specify --to-queue or --to-priority.")
@@ -168,6 +174,31 @@ def _apply(name: str, command: Invocation, jobs: JobQuerySet[Job]) -> tuple[Chan
 
             return jobs.run_again(note_copies, by=by), {"copies": copies}
     return getattr(jobs, name.replace("-", "_"))(by=by), {}
+
+
+def _requeue(
+    command: Invocation, jobs: JobQuerySet[Job], method: Callable[..., Changed]
+) -> tuple[Changed, dict[str, Any]]:
+    """Call the *method* that requeues *jobs*, and count those that it makes due before their scheduled time."""
+    keep_time = command.options["keep_time"]
+    old_times = {} if keep_time else times_to_keep(jobs)
+    early_ids: list[int] = []
+
+    def note_early_jobs(ids: set[int]) -> None:
+        new_times = Job.objects.using(jobs.db).filter(pk__in=old_times.keys() & ids).values_list("pk", "available_at")
+        early_ids.extend(pk for pk, new_time in new_times if new_time < old_times[pk])
+
+    changed = method(keep_time=keep_time, each_batch=note_early_jobs, by=command.operator)
+    # A dry run doesn't tell which jobs it would change, so its count is an upper bound.
+    count = min(len(old_times), changed.changed) if command.is_dry_run else len(early_ids)
+    return changed, {"brought_forward": count} if count else {}
+
+
+def _brought_forward_text(command: Invocation, count: int) -> str:
+    jobs, verb = ("1 job", "was") if count == 1 else (f"{count} jobs", "were")
+    if command.is_dry_run:
+        return f"Up to {jobs} scheduled for later would be brought forward. To prevent that, add --keep-time."
+    return f"{jobs} scheduled for later {verb} brought forward, because --keep-time was not given."
 
 
 def _summary(action: JobAction, changed: Changed, missing: int) -> str:
@@ -217,15 +248,15 @@ def _split_assignment(text: str) -> tuple[str, str]:
     return name.strip(), value
 
 
-def _edit_and_requeue(command: Invocation, jobs: JobQuerySet[Job]) -> Changed:
-    """Apply the options to *jobs*. Raises ``ValueError`` if the result is not a valid call."""
+def _edit_arguments(command: Invocation, jobs: JobQuerySet[Job]) -> dict[str, Any]:
+    """Return the options as arguments of ``edit_and_requeue()``. Raises ``ValueError`` for an unreadable value."""
     options = command.options
     if not options["assignments"] and options["call_args"] is None and options["call_kwargs"] is None:
         raise CommandError("Specify --set, --args or --kwargs.")
     first = jobs.filter(status__in=actions.REQUEUE.from_statuses).order_by("pk").first()
     current = (first and first.arguments) or {}
     changes = {name.removesuffix(":"): _value(name, text, current.get(name)) for name, text in options["assignments"]}
-    return jobs.edit_and_requeue(changes, args=options["call_args"], kwargs=options["call_kwargs"], by=command.operator)
+    return {"changes": changes, "args": options["call_args"], "kwargs": options["call_kwargs"]}
 
 
 def _value(name: str, text: str, current: Any) -> Any:

@@ -1,0 +1,89 @@
+"""Every way to requeue a job that is scheduled for later asks whether to keep its time."""
+
+import re
+
+import pytest
+
+from django_pgqueue.admin import changelist
+from django_pgqueue.admin.actions import ACTIONS_ARE_ON_PAGES
+from django_pgqueue.testing import advance_time, run_jobs
+from tests.support.admin_pages import LIST, make_job, make_jobs, page_of, requeue_selected, run_page_action, text_of
+from tests.support.app.tasks import nothing
+from tests.support.helpers import row
+from tests.support.rows import HOUR, from_now
+
+pytestmark = pytest.mark.django_db
+
+CHECKBOX = re.compile(r'<input type="checkbox" name="keep_time"[^>]* checked>')
+
+
+def requeue_as_dependency(client, job):
+    dependent = nothing.using(depends_on=[job.pk], run_after="30d").enqueue()
+    return client.post(f"{LIST}{dependent.id}/requeue_dependencies/", follow=True)
+
+
+WAYS = {
+    "button": lambda client, job: run_page_action(client, "requeue", job),
+    "selected": requeue_selected,
+    "all matching": lambda client, job: requeue_selected(client, job, query="?status=cancelled", select_across="1"),
+    "dependency": requeue_as_dependency,
+    "edit": lambda client, job: client.get(f"{LIST}{job.pk}/edit_and_requeue/"),
+    "raw edit": lambda client, job: client.get(f"{LIST}{job.pk}/edit_and_requeue/?raw=1"),
+}
+if ACTIONS_ARE_ON_PAGES:
+    WAYS["action menu"] = lambda client, job: client.post(
+        page_of(job), {"CHANGE_FORM-action": "requeue", "_selected_action": job.pk}, follow=True
+    )
+
+
+def make_scheduled_job(**columns):
+    return make_job("cancelled", args=[1, 2], available_at=from_now(HOUR), **columns)
+
+
+def submit(client, page, **changes):
+    """Post the form of *page* with its initial values, apart from *changes*."""
+    data = dict(re.findall(r'type="hidden" name="(\w+)" value="(\w+)"', text_of(page)))
+    data |= {field.name: field.value() for field in page.context["form"]} | changes
+    url = page.context.get("form_url") or page.wsgi_request.get_full_path()
+    return client.post(url, {name: value for name, value in data.items() if value}, follow=True)
+
+
+@pytest.mark.parametrize("way", WAYS)
+class TestEachWay:
+    def test_the_time_is_kept_by_default(self, admin, way):
+        job = make_scheduled_job()
+
+        page = WAYS[way](admin, job)
+        assert CHECKBOX.search(text_of(page))
+        assert row(job.pk, "status") == ("cancelled",)
+        submit(admin, page)
+
+        assert run_jobs() == []
+        assert len(advance_time(HOUR)) == 1
+
+    def test_clearing_the_checkbox_runs_the_job_now(self, admin, way):
+        submit(admin, WAYS[way](admin, make_scheduled_job()), keep_time=False)
+
+        assert len(run_jobs()) == 1
+
+    def test_a_retry_has_no_checkbox(self, admin, way):
+        assert not CHECKBOX.search(text_of(WAYS[way](admin, make_scheduled_job(attempts=1))))
+
+
+def test_a_job_that_is_cancelled_while_the_confirmation_is_open_keeps_its_time(admin):
+    page = WAYS["all matching"](admin, make_job("cancelled"))
+    job = make_scheduled_job()
+
+    submit(admin, page)
+
+    assert row(job.pk, "status", "available_at") == ("pending", job.available_at)
+
+
+@pytest.mark.parametrize("status", ["cancelled", "failed"])
+def test_the_checkbox_is_shown_if_uncounted_jobs_may_need_it(admin, monkeypatch, status):
+    monkeypatch.setattr(changelist, "COUNTED_ROWS", 2)
+    make_jobs(2, status)
+
+    page = requeue_selected(admin, make_job(status), query=f"?status={status}", select_across="1")
+
+    assert bool(CHECKBOX.search(text_of(page))) == (status == "cancelled")

@@ -1,0 +1,188 @@
+"""When a cancelled job runs after it was requeued or edited with *keep_time*."""
+
+import pytest
+
+from django_pgqueue.core.outcomes import Retried, Snoozed
+from django_pgqueue.exceptions import JobKeyHeld
+from django_pgqueue.models import Job
+from django_pgqueue.testing import advance_time, run_jobs
+from tests.support.app.action_tasks import crawl, step, transfer, unique
+from tests.support.helpers import claim_one, make_due, row, wait_until
+from tests.support.limits import ERROR, end
+from tests.support.rows import HOUR, add_attempts, ago, from_now, insert
+
+pytestmark = pytest.mark.django_db
+
+debounced = step.using(job_key="debounced", if_exists="debounce", delay=60, max_delay=600)
+
+METHODS = {
+    "requeue one": lambda jobs, **options: jobs.get().requeue(**options),
+    "requeue many": lambda jobs, **options: jobs.requeue(**options),
+    "requeue with a limit": lambda jobs, **options: jobs.requeue(limit=1, **options),
+    "edit one": lambda jobs, **options: jobs.get().edit_and_requeue(kwargs={}, **options),
+    "edit many": lambda jobs, **options: jobs.edit_and_requeue(kwargs={}, **options),
+}
+
+
+@pytest.fixture(params=["requeue many", "edit many"])
+def restore(request):
+    return lambda jobs: METHODS[request.param](jobs, keep_time=True)
+
+
+def cancelled(result):
+    jobs = Job.objects.filter(pk=result.id)
+    assert jobs.cancel()
+    return jobs
+
+
+def ids(results):
+    return [result.id for result in results]
+
+
+@pytest.mark.parametrize("name", METHODS)
+class TestEachMethod:
+    def test_the_job_runs_at_its_time(self, name):
+        later = unique.using(run_after="30d").enqueue(1)
+
+        assert METHODS[name](cancelled(later), keep_time=True)
+
+        assert advance_time("29d") == []
+        assert ids(advance_time("1d")) == [later.id]
+
+    def test_by_default_it_runs_now(self, name):
+        later = step.using(run_after="30d").enqueue(1)
+
+        METHODS[name](cancelled(later))
+
+        assert ids(run_jobs()) == [later.id]
+
+    def test_an_invalid_value_changes_nothing(self, name):
+        jobs = cancelled(unique.enqueue(1))
+
+        with pytest.raises(ValueError, match="keep_time must be True or False"):
+            METHODS[name](jobs, keep_time="30d")
+
+        assert jobs.get().status == "cancelled"
+
+
+@pytest.mark.parametrize("outcomes", ["retry", "snooze", "retry snooze", "snooze retry"])
+def test_a_snooze_is_kept_but_a_backoff_is_not(restore, outcomes):
+    result = unique.enqueue(1)
+    for outcome in outcomes.split():
+        make_due(result.id)
+        end(claim_one().claim, *((Retried, HOUR, ERROR) if outcome == "retry" else (Snoozed, HOUR)))
+    add_attempts(insert("failed"), 1)  # those of other jobs don't count
+
+    restore(cancelled(result))
+
+    assert ids(run_jobs()) == ([result.id] if outcomes.endswith("retry") else [])
+
+
+@pytest.mark.parametrize(("status", "due_in"), [("cancelled", -HOUR), ("failed", HOUR)])
+def test_an_overdue_job_and_a_dead_letter_are_due_now(restore, status, due_in):
+    insert(status, task_path=unique.module_path, args=[1], available_at=from_now(due_in))
+
+    restore(Job.objects.all())
+
+    assert Job.objects.get().available_at > ago(HOUR / 2)
+    assert len(run_jobs()) == 1
+
+
+def test_with_spread_the_later_time_applies():
+    late, early = (unique.using(run_after=delay).enqueue(delay) for delay in ("10h", "1h"))
+    Job.objects.cancel()
+
+    Job.objects.requeue(spread="8h", keep_time=True)
+
+    assert [ids(advance_time(each)) for each in ("3h", "2h", "4h", "2h")] == [[], [early.id], [], [late.id]]
+
+
+def test_the_job_holds_its_key_while_it_waits(restore):
+    later = unique.using(run_after="1d").enqueue(1)
+
+    restore(cancelled(later))
+
+    assert unique.enqueue(1).id == later.id
+    assert run_jobs() == []
+
+
+def test_a_refused_edit_does_not_lose_the_time():
+    job = cancelled(unique.using(run_after="1d").enqueue(1)).get()
+    unique.enqueue(2)
+
+    with pytest.raises(JobKeyHeld):
+        job.edit_and_requeue({"order_id": 2}, keep_time=True)
+    job.edit_and_requeue({"order_id": 3}, keep_time=True)
+
+    assert [result.args for result in run_jobs()] == [[2]]
+    assert [result.args for result in advance_time("1d")] == [[3]]
+
+
+@pytest.mark.parametrize("task", [step, transfer, crawl], ids=["order", "strict order", "limit"])
+@pytest.mark.parametrize("new_key", [None, "a", "b"], ids=["requeue", "same group", "other group"])
+def test_the_job_does_not_block_its_group_while_it_waits(task, new_key):
+    later = task.using(run_after="30d").enqueue("a")
+    jobs = cancelled(later)
+
+    assert jobs.edit_and_requeue(args=[new_key], keep_time=True) if new_key else jobs.requeue(keep_time=True)
+    following = task.enqueue(new_key or "a")
+
+    assert ids(advance_time("29d")) == [following.id]
+    assert ids(advance_time("1d")) == [later.id]
+
+
+def test_a_debounced_job_keeps_its_position(restore):
+    first, second = debounced.enqueue(1), step.enqueue(1)
+
+    restore(cancelled(first))
+
+    assert run_jobs() == []
+    assert ids(advance_time("1m")) == [first.id, second.id]
+
+
+def test_a_debounced_job_takes_its_position_in_another_group():
+    first, second = debounced.enqueue(1), step.enqueue(2)
+
+    cancelled(first).edit_and_requeue(args=[2], keep_time=True)
+
+    assert ids(advance_time("1m")) == [first.id, second.id]
+
+
+@pytest.mark.parametrize("task", [unique, step], ids=["plain", "ordered"])
+@pytest.mark.parametrize(("own_delay", "dependency_delay"), [("1d", "3d"), ("3d", "1d")])
+def test_the_job_waits_for_both_its_time_and_its_dependency(restore, task, own_delay, dependency_delay):
+    dependency = unique.using(run_after=dependency_delay).enqueue(0)
+    later = task.using(run_after=own_delay, depends_on=[dependency]).enqueue(1)
+
+    restore(cancelled(later))
+
+    assert later.id not in ids(advance_time("2d"))
+    assert ids(advance_time("2d"))[-1] == later.id
+
+
+def test_the_job_no_longer_expires(restore):
+    later = unique.using(run_after="1d", expires="1h").enqueue(1)
+
+    restore(cancelled(later))
+
+    assert run_jobs() == []
+    advance_time("2d", run=False)
+    assert [result.status for result in run_jobs()] == ["SUCCESSFUL"]
+
+
+@pytest.mark.django_db(transaction=True)
+def test_a_worker_starts_no_job_before_its_time(start_worker):
+    distant = step.using(run_after="30d").enqueue(1)
+    first = unique.using(run_after=3).enqueue(1)
+    step.using(run_after=3).enqueue(1)
+    step.using(run_after=4, depends_on=[first], expires="1h").enqueue(1)
+    times = dict(Job.objects.values_list("pk", "available_at"))
+    Job.objects.cancel()
+
+    Job.objects.edit_and_requeue(args=[2], keep_time=True)
+    start_worker()
+
+    done = Job.objects.filter(status="done")
+    wait_until(lambda: done.count() == 3)
+    assert all(job.started_at >= times[job.pk] for job in done)
+    assert row(distant.id, "status", "available_at") == ("blocked", times[int(distant.id)])
