@@ -26,6 +26,8 @@ from django.utils.formats import number_format
 from django.utils.html import format_html_join
 from django.utils.translation import gettext
 
+from django_pgqueue.core import conf
+from django_pgqueue.core.backends import our_backends
 from django_pgqueue.core.formatting import AtLeast, capped, format_count
 from django_pgqueue.core.states import Status
 from django_pgqueue.db.base import Connection, fetch
@@ -35,7 +37,8 @@ from django_pgqueue.models.calls import CALL_COLUMNS, PREVIEW_BYTES, with_json_t
 from django_pgqueue.models.search import GROUP_PREFIX, Search
 from django_pgqueue.models.statuses import ORDERINGS, STATES, IndexRange, index_ranges, index_scans, stored_statuses
 
-from .filters import MenuFilter, StatusFilter
+from .display import duration_in_words
+from .filters import DATE_PARAMETERS, MenuFilter, StatusFilter
 
 COUNTED_ROWS = 10_000
 NEWEST_ROWS = 10_000
@@ -144,7 +147,7 @@ def access_for(jobs: models.QuerySet, query: Mapping[str, Any]) -> Access:
         return Access.FILTERED_INDEX
     if has_index:
         # Scattered rows cost more to fetch than a slice does, unless the index covers all filtered columns.
-        is_covered = status == Status.FAILED and filters <= {"queue", "task", "since"}
+        is_covered = status == Status.FAILED and filters <= {"queue", "task", "since", *DATE_PARAMETERS}
         threshold = slices.SLICE_ROWS if is_covered else min(slices.SLICE_ROWS, COUNTED_ROWS)
         ranges = [each for stored in stored_statuses(status) for each in index_ranges(stored, jobs.db)]
         if _count(_split(jobs, ranges), threshold + 1) <= threshold:
@@ -273,6 +276,19 @@ class JobChangeList(ChangeList):
         if not self._paginator.is_partial:
             return None
         return {"searched": format_count(slices.SLICE_ROWS), "url": self.get_query_string({EVERYWHERE_VAR: "1"})}
+
+    def retention(self) -> str:
+        """Return how long done jobs are kept if that may be why a search or filter found nothing, otherwise ""."""
+        is_filtered = self.query or self.has_active_filters
+        if self.result_count or not is_filtered or self.status not in (None, Status.DONE, Status.CANCELLED):
+            return ""
+        periods = [
+            backend.settings.retention_seconds
+            for backend in our_backends()
+            if backend.uses_database(self.root_queryset.db) and not conf.problems(backend.options)
+        ]
+        shortest = min((seconds for seconds in periods if seconds is not None), default=None)
+        return "" if shortest is None else duration_in_words(shortest)
 
     def get_results(self, request: HttpRequest) -> None:
         with self._planner_settings():

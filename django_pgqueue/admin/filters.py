@@ -9,14 +9,17 @@ page does.
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable
-from datetime import timedelta
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from datetime import datetime, time, timedelta
 from typing import Any, NamedTuple
 
+from django import forms
 from django.contrib import admin
+from django.contrib.admin.views.main import PAGE_VAR
 from django.db import connections, models
 from django.db.models.functions import Now
 from django.http import HttpRequest
+from django.utils import timezone
 from django.utils.translation import gettext, pgettext_lazy
 from django.utils.translation import gettext_lazy as _
 
@@ -33,6 +36,7 @@ from django_pgqueue.models.task_paths import task_paths
 
 from . import dead_letters
 
+DATE_PARAMETERS = {"from": pgettext_lazy("date range", "From"), "to": pgettext_lazy("date range", "To")}
 MAX_STORED_TASKS = 1_000
 OUT_OF_ORDER_ROWS = 1_000  # margin for concurrent inserts, whose IDs may be out of order
 
@@ -69,7 +73,8 @@ WITH RECURSIVE search(low, high) AS (
            CASE WHEN middle.is_older THEN search.high ELSE search.low + (search.high - search.low) / 2 END
       FROM search
       CROSS JOIN LATERAL (
-          SELECT id, created_at < statement_timestamp() - %(age)s::interval AS is_older
+          SELECT id,
+                 created_at < COALESCE(%(start)s::timestamptz, statement_timestamp() - %(age)s::interval) AS is_older
             FROM django_pgqueue_job
            WHERE id >= search.low + (search.high - search.low) / 2
            ORDER BY id
@@ -203,8 +208,26 @@ class Period(NamedTuple):
     length: timedelta
 
 
+class DateRangeForm(forms.Form):
+    """The first and the last day of a range. Either may be left out."""
+
+    def __init__(self, data: Mapping[str, Any]) -> None:
+        super().__init__(data, label_suffix="")
+        for name, label in DATE_PARAMETERS.items():  # "from" can't be the name of an attribute
+            self.fields[name] = forms.DateField(label=label, required=False, widget=forms.DateInput({"type": "date"}))
+
+    def clean(self) -> None:
+        first, last = map(self.cleaned_data.get, DATE_PARAMETERS)
+        if first and last and first > last:
+            raise forms.ValidationError(gettext("The first date must not be after the last."))
+
+
 class TimeFilter(MenuFilter):
-    """Filters by creation time, or by failure time when listing failed jobs."""
+    """
+    Filters by creation time, or by failure time when listing failed jobs.
+
+    It offers recent *periods*, and a range of *dates* in the time zone in which the admin shows times.
+    """
 
     parameter_name = "since"
     periods = {
@@ -216,22 +239,57 @@ class TimeFilter(MenuFilter):
     def __init__(self, request: HttpRequest, params: dict[str, Any], model: Any, model_admin: Any) -> None:
         self.lists_failed_jobs = request.GET.get("status") == Status.FAILED
         self.title = gettext("time of failure") if self.lists_failed_jobs else gettext("time of creation")
+        self.dates = DateRangeForm({name: params.pop(name)[-1] for name in DATE_PARAMETERS if name in params})
         super().__init__(request, params, model, model_admin)
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, Any]]:
         return [(name, period.label) for name, period in self.periods.items()]
 
+    def expected_parameters(self) -> list[str | None]:
+        return [self.parameter_name, *DATE_PARAMETERS]
+
+    def value(self) -> str | None:
+        """Return the name of the period or, with dates, a description. The list shows it for an active filter."""
+        period = super().value()
+        first, last = (self.dates.data.get(name) for name in DATE_PARAMETERS)
+        if not (first or last):
+            return period
+        dates = f"{first or '…'} \N{EN DASH} {last or '…'}"
+        return f"{self.periods[period].label}, {dates}" if period in self.periods else dates
+
+    def choices(self, changelist: Any) -> Iterator[Any]:
+        """Each choice replaces the dates."""
+        for name, choice in zip([None, *dict(self.lookup_choices)], super().choices(changelist), strict=True):
+            query = {self.parameter_name: name, **dict.fromkeys(DATE_PARAMETERS)}
+            yield {**choice, "query_string": changelist.get_query_string(query)}
+
+    def other_parameters(self) -> list[tuple[str, str]]:
+        """Return the query parameters that the form for the dates passes on."""
+        replaced = {*self.expected_parameters(), PAGE_VAR}
+        return [(name, value) for name, values in self.request.GET.lists() if name not in replaced for value in values]
+
     def queryset(self, request: HttpRequest, queryset: models.QuerySet) -> models.QuerySet | None:
-        value = self.value()
-        if value is None:
-            return queryset
-        if value not in self.periods:
+        period = super().value()
+        if period not in (None, *self.periods) or not self.dates.is_valid():
             return queryset.none()
-        length = self.periods[value].length
+        if period is not None:
+            queryset = self._since(queryset, age=self.periods[period].length)
+        zone = timezone.get_current_timezone()
+        if first := self.dates.cleaned_data["from"]:
+            queryset = self._since(queryset, start=datetime.combine(first, time.min, zone))
+        if last := self.dates.cleaned_data["to"]:
+            end = datetime.combine(last, time.max, zone).replace(fold=1)  # some zones repeat the last hour of a day
+            queryset = queryset.filter(**{"finished_at__lte" if self.lists_failed_jobs else "created_at__lte": end})
+        return queryset
+
+    def _since(
+        self, jobs: models.QuerySet, *, start: datetime | None = None, age: timedelta = timedelta(0)
+    ) -> models.QuerySet:
+        """Filter *jobs* to those since *start* or, without one, those of the last *age* by the database clock."""
+        since = start or Now() - age
         if self.lists_failed_jobs:
-            return queryset.filter(finished_at__gte=Now() - length)
-        first_id = _first_id_within(connections[queryset.db], length)
-        return queryset.filter(pk__gte=first_id, created_at__gte=Now() - length)
+            return jobs.filter(finished_at__gte=since)
+        return jobs.filter(pk__gte=_first_id_within(connections[jobs.db], age, start), created_at__gte=since)
 
 
 class ErrorFilter(ExactFilter):
@@ -291,7 +349,7 @@ class DependentsFilter(DependenciesFilter):
         return dependents_of(job)
 
 
-def _first_id_within(connection: Connection, length: timedelta) -> int:
-    """Return a close lower bound for the IDs of the jobs created within the last *length*."""
-    first_id = fetch(connection, FIRST_ID_SQL, {"age": length})[0][0]
+def _first_id_within(connection: Connection, length: timedelta, start: datetime | None = None) -> int:
+    """Return a close lower bound for the IDs of the jobs created since *start*, or else within the last *length*."""
+    first_id = fetch(connection, FIRST_ID_SQL, {"age": length, "start": start})[0][0]
     return max(0, (first_id or 0) - OUT_OF_ORDER_ROWS)

@@ -46,7 +46,8 @@ class Search:
 
     - ``123`` or ``alice`` is part of an argument, the metadata, the job key, the task's name or the last error, in any
       case. A number is not found inside a longer one. On its own, it also finds the job with that ID.
-    - ``order_id:123`` or ``order_id=123`` is the value of that argument, nested key or metadata key.
+    - ``order_id:123`` or ``order_id=123`` is the value of that argument, nested key or metadata key. On its own,
+      ``id=123`` also finds the job with that ID, because error emails name a job that way.
 
     ``#123``, ``key:order-7``, ``lane:order:7`` and the name or path of a task, each on its own, select exactly that.
     ``lane:#123`` selects the concurrency group of that job.
@@ -55,6 +56,8 @@ class Search:
     def __init__(self, text: str) -> None:
         self.text = storable_text(text.strip())
         self._key = self.text.removeprefix(KEY_PREFIX)
+        number = re.sub(r"^id[:=]", "", self.text)
+        self._id = int(number) if is_id(number) else None
         self._paths = registry.paths_named(self.text)
         call = CALL.fullmatch(self.text)
         words = [word.rstrip(",") for word in smart_split(" ".join(call.groups()) if call else self.text)]
@@ -105,7 +108,7 @@ class Search:
             yield jobs.filter(has_id(self.ids_in(rows, None))) if exact is None else exact
 
     def _by_id(self, jobs: models.QuerySet) -> list[int]:
-        return list(jobs.filter(pk=int(self.text)).values_list("pk", flat=True)) if is_id(self.text) else []
+        return [] if self._id is None else list(jobs.filter(pk=self._id).values_list("pk", flat=True))
 
     def _scan(self, jobs: models.QuerySet, limit: int | None) -> list[int]:
         """Return the newest *limit* matches among *jobs*, except the job that `_by_id` finds."""
@@ -116,8 +119,8 @@ class Search:
     def _matching_ids(self, jobs: models.QuerySet) -> Iterator[int]:
         has_words = Q(*(IRegex(_searched_text(), word.sql_pattern) for word in self._words[:MAX_WORDS]))
         rows = jobs.filter(has_words | Q(job_key=self._key)).order_by()
-        if is_id(self.text):
-            rows = rows.exclude(pk=int(self.text))
+        if self._id is not None:
+            rows = rows.exclude(pk=self._id)
         candidates = sorted(rows.values_list("pk", "task_path"), reverse=True)
         table = jobs.model.objects.using(jobs.db).only("task_path", "job_key", "last_error")
         for start in range(0, len(candidates), BATCH_ROWS):

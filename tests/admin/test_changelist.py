@@ -220,6 +220,7 @@ def test_binary_search_finds_first_job_of_period(count, monkeypatch):
     Job.objects.filter(pk__in=ids[:count:3]).delete()  # gaps
 
     first_id = filters._first_id_within(connection, timedelta(hours=1))
+    assert filters._first_id_within(connection, timedelta(0), timezone.now() - timedelta(hours=1)) == first_id
 
     assert list(Job.objects.filter(pk__gte=first_id).order_by("pk").values_list("pk", flat=True)) == ids[count:]
 
