@@ -16,9 +16,8 @@ from django.utils.safestring import SafeString
 from django.utils.translation import gettext
 
 from django_pgqueue.core.counters import Counts
-from django_pgqueue.core.formatting import format_count, format_duration
+from django_pgqueue.core.formatting import format_count, format_duration, to_local_time
 from django_pgqueue.models.stats import QUARTER, BriefReader, TimeStats, read
-from django_pgqueue.problems.problem import to_local_time
 
 from . import charts
 

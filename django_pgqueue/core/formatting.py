@@ -1,10 +1,11 @@
-"""Format counts and durations for the admin, problem messages and management commands."""
+"""Format counts, times and durations for the admin, problem messages and management commands."""
 
 import math
 from collections.abc import Sequence
-from datetime import timedelta
+from datetime import datetime, timedelta
 
 from django.utils.formats import number_format
+from django.utils.timezone import is_aware, localtime
 from django.utils.translation import get_language, gettext
 
 MINUTE, HOUR, DAY = 60, 3_600, 86_400
@@ -34,6 +35,11 @@ def format_count(count: int) -> str:
     # Management commands deactivate translations, and number_format() then does not group digits.
     number = number_format(int(count), force_grouping=True) if get_language() else f"{int(count):,}"
     return f"{number}+" if isinstance(count, AtLeast) else number
+
+
+def to_local_time(timestamp: datetime) -> datetime:
+    """Convert *timestamp* to the current time zone. Naive values (USE_TZ = False) are already local."""
+    return localtime(timestamp) if is_aware(timestamp) else timestamp
 
 
 def format_duration(seconds: float) -> str:

@@ -11,6 +11,8 @@ depends on the row: if it is deleted too early, the next job meets the outage an
 from datetime import datetime
 from typing import Any, NamedTuple
 
+from django_pgqueue.core.formatting import to_local_time
+
 from .base import Connection, change, fetch, text_for
 
 MAX_PAUSE_SECONDS = 100 * 365 * 86_400  # keeps the end time within the range of Python's datetime
@@ -70,9 +72,9 @@ class QueuePause(NamedTuple):
         return self.paused_by == BY_OUTAGE
 
     def __str__(self) -> str:
-        end = "" if self.until is None else f" until {self.until:%Y-%m-%d %H:%M %Z}"
+        end = "" if self.until is None else f" until {to_local_time(self.until):%Y-%m-%d %H:%M %Z}"
         note = f": {' '.join(self.note.split()).rstrip('.')}" if self.note else ""
-        since = f"{self.paused_at:%Y-%m-%d %H:%M %Z}"
+        since = f"{to_local_time(self.paused_at):%Y-%m-%d %H:%M %Z}"
         by = "an outage" if self.is_outage else self.paused_by
         return f"{self.queue_name!r} has been paused by {by} since {since}{end}{note}"
 

@@ -6,10 +6,9 @@ from enum import StrEnum
 from typing import NamedTuple
 
 from django.utils.formats import date_format
-from django.utils.timezone import is_aware, localtime
 from django.utils.translation import gettext, ngettext
 
-from django_pgqueue.core.formatting import capped, format_count, format_duration
+from django_pgqueue.core.formatting import capped, format_count, format_duration, to_local_time
 from django_pgqueue.db.health import COUNT_LIMIT
 
 SHOWN_NAMES = 5
@@ -83,11 +82,6 @@ def names(values: Sequence[str]) -> str:
     if len(values) <= SHOWN_NAMES:
         return shown
     return gettext("%(names)s and %(count)s more") % {"names": shown, "count": len(values) - SHOWN_NAMES}
-
-
-def to_local_time(timestamp: datetime) -> datetime:
-    """Convert *timestamp* to the current time zone. Naive values (USE_TZ = False) are already local."""
-    return localtime(timestamp) if is_aware(timestamp) else timestamp
 
 
 def format_timestamp(timestamp: datetime) -> str:

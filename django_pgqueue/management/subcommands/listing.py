@@ -4,13 +4,13 @@ from typing import Any
 
 from django.utils import timezone
 
+from django_pgqueue.core.formatting import to_local_time
 from django_pgqueue.core.job_result import Progress
 from django_pgqueue.core.parsing import parse_integer
 from django_pgqueue.core.states import STATUS_TIME_FIELDS, Status
 from django_pgqueue.models import Job
 from django_pgqueue.models.calls import CALL_COLUMNS, PREVIEW_BYTES, UNREADABLE, call_of, stored_json, with_json_text
 from django_pgqueue.models.statuses import shown_status
-from django_pgqueue.problems.problem import to_local_time
 
 from ..arguments import add_option, parsed_by
 from . import filters

@@ -4,6 +4,7 @@ from typing import Any
 
 from django.core.management.base import CommandError
 
+from django_pgqueue.core.formatting import to_local_time
 from django_pgqueue.core.parsing import did_you_mean
 from django_pgqueue.core.text import manage_command
 from django_pgqueue.models import Schedule
@@ -67,8 +68,9 @@ def _row(schedule: Schedule) -> dict[str, Any]:
     elif progress is not None and progress.problem:
         state = "problem"
     next_run = runs[0].isoformat(timespec="seconds") if runs else ""
+    local_run = to_local_time(runs[0]).isoformat(timespec="seconds") if runs else ""
     return {
-        "text": f"{state:<8} {next_run:<25} {schedule.name}: {schedule.timing.words}",
+        "text": f"{state:<8} {local_run:<25} {schedule.name}: {schedule.timing.words}",
         "name": schedule.name,
         "state": state,
         "runs": schedule.timing.words,

@@ -7,6 +7,7 @@ from typing import Any
 from django.core.management.base import CommandError
 from django.db.models import QuerySet
 
+from django_pgqueue.core.formatting import to_local_time
 from django_pgqueue.core.history import read_history
 from django_pgqueue.core.keys import UNLIMITED
 from django_pgqueue.core.states import Status
@@ -15,7 +16,6 @@ from django_pgqueue.exceptions import NoStack
 from django_pgqueue.models import Job, dependencies
 from django_pgqueue.models.calls import Call, call_of, format_value, stored_json, with_json_text
 from django_pgqueue.monitoring.wait_reasons import deferred_call, queue_position, wait_reason
-from django_pgqueue.problems.problem import to_local_time
 
 from .base import Invocation, add_subcommand, job_id
 from .listing import progress_text, status_label

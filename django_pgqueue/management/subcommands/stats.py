@@ -9,10 +9,9 @@ from django.core.management.base import CommandError
 from django.db import connections
 
 from django_pgqueue.core.counters import Counts, Histogram
-from django_pgqueue.core.formatting import HOUR, format_count, format_duration, format_quantile
+from django_pgqueue.core.formatting import HOUR, format_count, format_duration, format_quantile, to_local_time
 from django_pgqueue.core.parsing import parse_duration
 from django_pgqueue.models.stats import MAX_HOURS, QueueStats, TaskStats, TaskSummary, read_tasks
-from django_pgqueue.problems.problem import to_local_time
 
 from ..arguments import add_option, parsed_by
 from .base import Invocation, add_subcommand, table
