@@ -18,7 +18,7 @@ from django.db import transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 from psycopg.pq import PGconn
 
-from .query_cancel import cancel_statement
+from .query_cancel import cancel_statement, finish_interrupted_block
 
 BUSY_SECONDS = 0.5  # How long to wait for another thread's use of a connection. Closing a cursor takes one round trip.
 
@@ -74,8 +74,13 @@ def patch_atomic_exit() -> None:
 
     @wraps(original)
     def exit_block(block: transaction.Atomic, error_class: type[BaseException] | None, *details: Any) -> None:
-        if error_class is not GeneratorExit or block in transaction.get_connection(block.using).atomic_blocks:
+        if error_class is GeneratorExit and block not in transaction.get_connection(block.using).atomic_blocks:
+            return
+        try:
             original(block, error_class, *details)
+        except BaseException as error:
+            finish_interrupted_block(transaction.get_connection(block.using), error)
+            raise
 
     transaction.Atomic.__exit__ = exit_block  # type: ignore[method-assign]
 

@@ -1,4 +1,8 @@
-"""Cancel the statement that another thread is waiting for, even with an old libpq or an unreachable server."""
+"""
+Cancel the statement that another thread is waiting for, even with an old libpq or an unreachable server.
+
+That thread gets an interruption instead of the statement's error, and must be able to make queries afterward.
+"""
 
 import ctypes
 import logging
@@ -15,6 +19,9 @@ from weakref import WeakKeyDictionary
 import psycopg
 from django.db.backends.base.base import BaseDatabaseWrapper
 from psycopg import sql
+
+from django_pgqueue.core.errors import exception_chain
+from django_pgqueue.exceptions import Interruption
 
 from .thread_holds import wait_while_held
 
@@ -76,6 +83,30 @@ def patch_operational_error() -> None:
         original(*args, **kwargs)
 
     psycopg.OperationalError.__init__ = wait_and_create  # type: ignore[method-assign]
+
+
+def check_before_next_query(wrapper: BaseDatabaseWrapper) -> None:
+    """Have Django reconnect if the connection turns out to be unusable. In a transaction, the rollback does that."""
+    if wrapper.autocommit:
+        wrapper.health_check_enabled, wrapper.health_check_done = True, False
+
+
+def finish_interrupted_block(wrapper: BaseDatabaseWrapper, error: BaseException) -> None:
+    """
+    Clean up if an interruption has made the exit of an ``atomic()`` block raise *error*.
+
+    Django does that only after a database error. Raise the interruption if another error has replaced it.
+    """
+    interruption = next((each for each in exception_chain(error) if isinstance(each, Interruption)), None)
+    if interruption is None or not wrapper.commit_on_exit:
+        return
+    if wrapper.in_atomic_block:
+        wrapper.needs_rollback = True  # The savepoint may not have been rolled back.
+        return
+    wrapper.run_on_commit = []  # The transaction may not have been committed.
+    if not wrapper.autocommit:  # Django couldn't restore it, because the transaction has not ended.
+        wrapper.close()
+        raise interruption
 
 
 def _cancel(wrapper: BaseDatabaseWrapper, raw: psycopg.Connection) -> None:
@@ -140,6 +171,7 @@ def _terminate_session(wrapper: BaseDatabaseWrapper, raw: psycopg.Connection) ->
     """Shut down the socket to unblock the waiting thread, then ask the server to terminate the session."""
     descriptor, process_id = raw.fileno(), raw.info.backend_pid
     application_name = raw.info.parameter_status("application_name")
+    check_before_next_query(wrapper)
     # Use a duplicate, because libpq closes its own descriptor when it reads the end of the stream.
     with socket.socket(fileno=os.dup(descriptor)) as copy:
         if raw.fileno() == descriptor:  # Otherwise the number may have been reused before dup().

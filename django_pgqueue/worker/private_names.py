@@ -60,6 +60,11 @@ USES = (
     Use("psycopg", _connection, ("pgconn.notify_handler",)),
     # Cancelling a fetch or a COPY for a soft timeout
     Use("psycopg", _connection, ("wait", "_commit_gen", "_rollback_gen")),
+    # Interrupting a task between two queries
+    Use("psycopg", lambda: psycopg, ("Cursor._execute_gen", "Cursor._start_copy_gen", "Pipeline._enter_gen")),
+    Use("psycopg", lambda: psycopg, ("ServerCursor._declare_gen", "ServerCursor._fetch_gen")),
+    # Repairing a connection after an interruption
+    Use("Django", _wrapper, ("commit_on_exit", "run_on_commit", "health_check_enabled", "health_check_done")),
 )
 
 

@@ -3,13 +3,14 @@ Interrupt a running task from another thread by raising an `Interruption` in it.
 
 Python can raise an exception in another thread, but it arrives wherever that thread happens to be: after the task has
 returned, in the code that runs the next job, or while psycopg is sending a statement. `InterruptibleCall` makes this
-safe with four rules:
+safe with five rules:
 
 - Only user code is interrupted. A flag marks user code, and the sender holds the lock that guards the flag.
 - When the task ends, its thread takes the lock, clears the flag, and discards any exception that is still pending.
 - At most MAX_SENDS exceptions are sent, and the code that leaves user code has a handler for each.
 - The task's running statement is cancelled first, because a thread that is waiting for the server receives no
   exceptions. The error of that statement is held back until the exception has been sent, so the task never handles it.
+- The exception waits for a safe point: outside a statement, and outside the code that begins or ends a transaction.
 
 A blocking call such as ``time.sleep()`` delays the exception, except on the main thread; see `main_thread`.
 
@@ -41,7 +42,7 @@ from django_pgqueue.exceptions import Interruption
 from django_pgqueue.execution import session_pool, thread_holds
 from django_pgqueue.execution.connections import thread_wrappers
 from django_pgqueue.execution.current import call_and_finalize
-from django_pgqueue.execution.query_cancel import cancel_statement, is_running_statement
+from django_pgqueue.execution.query_cancel import cancel_statement, check_before_next_query, is_running_statement
 
 from .stopping import main_thread
 from .stopping.with_locks import releasing_lock
@@ -51,7 +52,18 @@ logger = logging.getLogger("django_pgqueue")
 MAX_SENDS = 2  # The first may be lost: the task can catch it, and Python ignores exceptions in destructors.
 REPEAT_SECONDS = 5.0  # The interval between interruptions of the same task, in which it can clean up.
 UNLOCK_SECONDS = 0.5  # An idle connection that stays locked for this long was left locked by an interruption.
-SAFE_POINT_SECONDS = 1.0  # The longest that an interruption waits for a thread to start or a response to be read.
+SAFE_POINT_SECONDS = 1.0  # The longest that an interruption waits for its thread to reach a safe point.
+CANCEL_INTERVAL_SECONDS = 0.2  # The server ignores a cancel request that arrives before the whole statement has.
+
+# An exception in these would leave a pool unaware of its new thread, or Django wrong about its transaction.
+_UNSAFE_FUNCTIONS = (
+    "ThreadPoolExecutor.submit",
+    "Atomic.__enter__",
+    "Atomic.__exit__",
+    "patch_atomic_exit.<locals>.exit_block",
+)
+# These are safe even when one of the above has called them.
+_SAFE_FUNCTIONS = ("wait_while_held", "BaseDatabaseWrapper.run_and_clear_commit_hooks")
 
 _raise_in_thread = ctypes.pythonapi.PyThreadState_SetAsyncExc
 
@@ -241,7 +253,7 @@ class InterruptibleCall:
         It must be the first exception, so that one remains for `interrupt`. Call this from another thread.
         """
         with self._lock:
-            if may_send := self._in_user_code and not self.was_interrupted:
+            if may_send := self._in_user_code and not self.was_interrupted and self._is_at_safe_point():
                 self._send(exception_class)
             return may_send
 
@@ -250,25 +262,33 @@ class InterruptibleCall:
         cancel_statements(self._wrappers)
 
     def _wait_for_safe_point(self) -> None:
-        """
-        Wait briefly while the thread is where an exception would do lasting harm.
-
-        A pool that is starting a thread would never record it, and so wouldn't wait for it. A connection that hasn't
-        read the response to its cancelled statement would refuse the queries of the task's cleanup.
-        """
-        until = monotonic() + SAFE_POINT_SECONDS
-        while monotonic() < until:
-            functions = {frame.f_code.co_qualname for frame in frames_of(self.thread)}
-            is_reading = "Connection.wait" in functions and "wait_while_held" not in functions and self._is_in_query
-            if not is_reading and "ThreadPoolExecutor.submit" not in functions:
+        """Wait briefly while the thread, which must be held, is where an exception would do lasting harm."""
+        if any(each.in_atomic_block for each in self._connected_wrappers()):
+            sleep(0.001)  # Let it reach its next query. Elsewhere, it may be just about to leave the block.
+        began = cancelled_at = monotonic()
+        while not self._is_at_safe_point():
+            if monotonic() > began + SAFE_POINT_SECONDS:
+                for wrapper in filter(_is_busy, self._connected_wrappers()):
+                    check_before_next_query(wrapper)
                 return
+            if monotonic() > cancelled_at + CANCEL_INTERVAL_SECONDS:
+                self.cancel_statements()
+                cancelled_at = monotonic()
             sleep(0.001)
 
-    @property
-    def _is_in_query(self) -> bool:
-        return any(
-            each.vendor == "postgresql" and is_running_statement(each.connection) for each in list(self._wrappers)
-        )
+    def _is_at_safe_point(self) -> bool:
+        for frame in frames_of(self.thread):
+            if frame.f_code.co_qualname in _SAFE_FUNCTIONS:
+                return True
+            if frame.f_code.co_qualname in _UNSAFE_FUNCTIONS:
+                return False
+            # A connection that hasn't read the response to its statement would refuse all later ones.
+            if frame.f_globals.get("__package__") == "psycopg" and any(map(_is_busy, self._connected_wrappers())):
+                return False
+        return True
+
+    def _connected_wrappers(self) -> list[BaseDatabaseWrapper]:
+        return [each for each in list(self._wrappers) if each.vendor == "postgresql" and each.connection is not None]
 
     def _send(self, exception_class: type[BaseException]) -> None:
         self._sent += 1
@@ -343,7 +363,7 @@ class CancellableCall:
 
     async def _wait_for_cleanup(self) -> None:
         """A cancelled ``gather()`` raises as soon as one member has ended. The others still need the job's session."""
-        tasks = self._cancelled_tasks()
+        tasks = [each for each in self._cancelled_tasks() if each is not self.task]
         if tasks and self._sent < MAX_SENDS:
             with suppress(asyncio.CancelledError):  # The next interruption ends the wait.
                 await asyncio.wait(tasks)
@@ -385,6 +405,12 @@ def frames_of(thread: threading.Thread) -> list[FrameType]:
     """Return the current frames of *thread*, innermost first."""
     top = sys._current_frames().get(thread.ident or 0)
     return [] if top is None else [frame for frame, _line in traceback.walk_stack(top)]
+
+
+def _is_busy(wrapper: BaseDatabaseWrapper) -> bool:
+    """psycopg takes the lock before it sends a statement, which only then counts as running."""
+    raw = wrapper.connection
+    return raw is not None and (raw.lock.locked() or is_running_statement(raw))
 
 
 def _unlock(wrapper: BaseDatabaseWrapper) -> bool:

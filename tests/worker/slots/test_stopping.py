@@ -1,4 +1,4 @@
-"""Stopping an attempt never changes its result. tests/faults/test_correct_tasks.py combines these cases."""
+"""Interrupted code gets the interruption and can clean up. tests/faults/test_correct_tasks.py combines these cases."""
 
 import asyncio
 import subprocess
@@ -7,11 +7,12 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from functools import partial
+from unittest import mock
 
 import psycopg
 import pytest
 from asgiref.sync import async_to_sync, sync_to_async
-from django.db import OperationalError, connection
+from django.db import OperationalError, connection, transaction
 
 from django_pgqueue import aonce, call_with_soft_timeout, once
 from django_pgqueue.db import effects as effect_statements
@@ -20,10 +21,12 @@ from django_pgqueue.execution import connection_limit, query_cancel
 from django_pgqueue.execution.current import current_resources
 from django_pgqueue.models import Effect
 from django_pgqueue.worker.maintenance.recovery import DeadChild, RecoveryAction
-from django_pgqueue.worker.slots.interruption import MAX_SENDS, frames_of
+from django_pgqueue.worker.slots import interruption
+from django_pgqueue.worker.slots.interruption import MAX_SENDS, CancellableCall, frames_of
 from django_pgqueue.worker.slots.stopping import nested_loop, programs
 from tests.support.app import tasks
 from tests.support.app.correct_tasks import gathered, in_a_group
+from tests.support.app.models import Mark
 from tests.support.app.untidy_tasks import ASYNC_ROUTES, SYNC_ROUTES, join_a_thread
 from tests.support.helpers import PATIENCE_SECONDS, here, wait_for_sleeper, wait_until
 from tests.support.slots import ended, spin, stopped, submit
@@ -518,6 +521,138 @@ def test_the_connection_can_clean_up_although_its_response_is_late(make_slots, m
         time_out(job)
 
     assert seen == [("cleaned",)]
+
+
+SLOW_COMMIT_SQL = """
+CREATE TEMPORARY TABLE slow (number int);
+CREATE FUNCTION pg_temp.wait() RETURNS trigger LANGUAGE plpgsql
+    AS 'BEGIN PERFORM pg_advisory_xact_lock(1); RETURN NULL; END';
+CREATE CONSTRAINT TRIGGER wait AFTER INSERT ON slow INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION pg_temp.wait();
+INSERT INTO slow VALUES (1)
+"""
+
+
+def wait_in_query():
+    here("SELECT pg_advisory_xact_lock(1)")
+
+
+def wait_in_savepoint():
+    with transaction.atomic():
+        try:
+            with transaction.atomic():
+                wait_in_query()
+        finally:
+            with suppress(Exception):
+                Mark.objects.create(note="outside its transaction")
+
+
+def wait_in_commit():
+    with transaction.atomic():
+        transaction.on_commit(partial(Mark.objects.create, note="not committed"))
+        here(SLOW_COMMIT_SQL)
+
+
+@pytest.mark.parametrize("wait", [wait_in_query, wait_in_savepoint, wait_in_commit])
+@pytest.mark.parametrize(
+    ("route", "request_is"),
+    [
+        *(("direct", each) for each in ("obeyed", "too early", "ignored", "refused")),
+        *(("sync_to_async", each) for each in ("obeyed", "refused")),
+    ],
+)
+def test_queries_work_again_whatever_becomes_of_the_cancel_request(make_slots, monkeypatch, wait, route, request_is):
+    cancel, seen = query_cancel._cancel, []
+    ways_to_cancel = {
+        "obeyed": cancel,
+        "too early": lambda wrapper, raw: monkeypatch.setattr(query_cancel, "_cancel", cancel),
+        "ignored": lambda wrapper, raw: None,
+        "refused": query_cancel._terminate_session,
+    }
+
+    def work():
+        try:
+            wait()
+        except BaseException as error:
+            seen.append(type(error))
+            with transaction.atomic():
+                Mark.objects.create(note="cleaned")
+            raise
+
+    monkeypatch.setattr(psycopg.waiting, "wait", psycopg.waiting.wait_poll)
+    monkeypatch.setattr(query_cancel, "_cancel", ways_to_cancel[request_is])
+    monkeypatch.setattr(interruption, "SAFE_POINT_SECONDS", 0 if request_is == "ignored" else 10 * PATIENCE_SECONDS)
+    with barrier(1):
+        job = submit_on(make_slots(2), route, work)
+        wait_for_lock()
+        time_out(job)
+
+    assert (seen, [mark.note for mark in Mark.objects.all()]) == ([TaskTimeout], ["cleaned"])
+
+
+def test_a_savepoint_whose_rollback_is_interrupted_is_not_committed(make_slots):
+    def work():
+        with transaction.atomic(), suppress(TaskTimeout), transaction.atomic():
+            Mark.objects.create(note="invalid")
+            connection.savepoint_rollback = mock.Mock(side_effect=TaskTimeout)
+            raise ValueError
+
+    ended(submit(make_slots(1), work))
+
+    assert not Mark.objects.exists()
+
+
+def test_a_soft_timeout_is_not_raised_while_a_transaction_ends(make_slots):
+    is_committing, may_commit = threading.Event(), threading.Event()
+
+    def work():
+        commit = connection.commit
+        connection.commit = lambda: (is_committing.set(), may_commit.wait(PATIENCE_SECONDS), commit())
+        with transaction.atomic():
+            Mark.objects.create(note="saved")
+
+    job = submit(make_slots(1), partial(call_with_soft_timeout, work, 600, TimeoutError))
+    assert is_committing.wait(PATIENCE_SECONDS)
+
+    job.soft_timeout.expire()
+    may_commit.set()
+
+    assert (ended(job).error, Mark.objects.count()) == (None, 1)
+
+
+@pytest.mark.parametrize("uses_runner", [False, True])
+def test_a_loop_that_a_library_runs_is_left_for_the_cleanup(make_slots, uses_runner):
+    is_waiting, seen = threading.Event(), []
+
+    async def dispatch():
+        seen.append(asyncio.current_task())
+        is_waiting.set()
+        await asyncio.Event().wait()
+
+    def work():
+        with asyncio.Runner() as runner:
+            try:
+                (runner.run if uses_runner else runner.get_loop().run_until_complete)(dispatch())
+            finally:
+                seen.append(seen.pop().done())
+
+    job = submit(make_slots(2), work)
+    wait_until(lambda: is_waiting.is_set() and frames_of(job.call.thread)[0].f_code.co_name == "select")
+
+    time_out(job)
+
+    assert seen == [False]
+
+
+def test_a_task_in_an_asyncio_task_of_its_middleware_does_not_wait_for_itself():
+    async def main():
+        call = CancellableCall(asyncio.get_running_loop().call_soon, lambda: [running])
+        running = asyncio.create_task(call.run(asyncio.Event().wait()))
+        await asyncio.sleep(0)
+        call.interrupt(TaskTimeout)
+        await asyncio.wait([running], timeout=PATIENCE_SECONDS)
+        return running.exception()
+
+    assert isinstance(asyncio.run(main()), TaskTimeout)
 
 
 @pytest.mark.parametrize("route", ["direct", "to_thread"])

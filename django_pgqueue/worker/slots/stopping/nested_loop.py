@@ -37,7 +37,9 @@ class NestedLoop:
             if getattr(executor, "_work_thread", None) is task.thread:
                 return cls(loop, executor)
         loops = task.loops()
-        return cls(loops[-1], None) if loops else None
+        # Only this loop ends with its coroutine. The cleanup may still need a library's own, such as Playwright's.
+        is_in_asyncio_run = any(frame.f_code is asyncio.runners.run.__code__ for frame, _line in task.frames())
+        return cls(loops[-1], None) if loops and is_in_asyncio_run else None
 
     # ---- in the interrupter
 

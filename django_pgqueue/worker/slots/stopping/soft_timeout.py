@@ -28,7 +28,8 @@ RETRY_SECONDS = 0.1
 # The generators of psycopg that are never cancelled. Django cleans up after them only if they raise a database error,
 # and would otherwise keep the ``on_commit()`` callbacks of a transaction that was rolled back.
 _TRANSACTION_ENDS = ("_commit_gen", "_rollback_gen")
-_QUERIES = ("_execute_gen", "_fetch_gen")
+# Those that start a query, a server-side cursor, a fetch, a COPY, or the pipeline of ``executemany()``.
+_QUERIES = ("_execute_gen", "_declare_gen", "_fetch_gen", "_start_copy_gen", "_enter_gen")
 
 _thread = threading.local()  # Its `soft_timeout` attribute is the one whose function is running.
 
