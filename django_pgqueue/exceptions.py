@@ -20,7 +20,7 @@ The exceptions that this package raises or records.
     ├── TaskTimeout          the task exceeded its timeout
     ├── TaskCancelled        the job was cancelled
     ├── ClaimLost            the worker no longer holds the claim
-    ├── StoppedByQuota       the task acquired a quota although its job must be snoozed
+    ├── StoppedByQuota       the task acquired a quota although its attempt is over
     └── Interrupted          the worker is stopping
 
     Retry, Snooze, Fail      raised by a task to choose the outcome of its attempt
@@ -107,9 +107,9 @@ class Interruption(BaseException):
     """
     The base class of the exceptions that are raised in a running task to stop it.
 
-    It isn't an ``Exception``, so ``except Exception`` doesn't catch it. A task may clean up in ``finally``. A task that
-    catches it and continues is interrupted again, and after the grace period its process is replaced. An async task
-    receives ``CancelledError`` instead.
+    It behaves like Ctrl-C in a management command: ``except Exception`` doesn't catch it, and an error during cleanup
+    replaces it. The time for cleanup is limited. A task that continues is interrupted again, and after the grace period
+    its process is replaced. An async task receives ``CancelledError`` instead.
     """
 
     text = "The task was interrupted."
@@ -143,9 +143,9 @@ class Interrupted(Interruption):
 
 
 class StoppedByQuota(Interruption):
-    """A quota has refused another acquire of this attempt, so the job is snoozed. Async tasks receive this too."""
+    """A quota has already snoozed the job, or the attempt has ended without success. Async tasks receive this too."""
 
-    text = "A quota has snoozed the job, so the task must make no more calls."
+    text = "A quota has snoozed the job or its attempt has ended, so the task must make no more calls."
 
 
 class Retry(Exception):

@@ -31,7 +31,7 @@ from .core.parsing import Duration, parse_duration, parse_integer, parse_rate
 from .core.text import short_repr
 from .db import quotas
 from .effects import default_database, is_in_effect
-from .exceptions import Interrupted, QuotaExceeded
+from .exceptions import Interrupted, QuotaExceeded, StoppedByQuota
 from .execution import quota_warnings
 from .execution.committing import commit_alone, is_in_test
 from .execution.current import current, current_resources, test_writes
@@ -85,6 +85,8 @@ class Quota:
         If the wait would exceed *max_wait*, an attempt's first call reserves nothing and snoozes the job. Concurrent
         calls, and later ones for this quota, then raise `StoppedByQuota`. Otherwise they wait, as every call does
         inside the function of `once`. Outside a job and in a Celery task, too long a wait raises `QuotaExceeded`.
+
+        A call that is still waiting when its attempt ends without success raises `StoppedByQuota`, except in `once`.
         """
         with _Acquisition(self._limit, cost, self.max_wait, is_async=False) as acquisition:
             while seconds := acquisition.next_wait():
@@ -155,18 +157,30 @@ class _Acquisition:
         self._use = None if attempt.is_from_source else attempt.quotas
         # A refusal would leave an effect's outcome unknown.
         self._max_wait = inf if is_in_effect.get() or max_wait is None else max_wait
+        self._ends_with = None if is_in_effect.get() else attempt.quotas
 
     def __enter__(self) -> Self:
+        self._check_abandoned()
         if self._use is not None and self._max_wait == inf:
             self._use.has_proceeded = True
         elif self._use is not None:
             self._use.check(self._limit.name)
             self._use.pending.add(self)
+        if self._ends_with is not None:
+            self._ends_with.waiting.add(self)
         return self
 
-    def __exit__(self, *exc_info: object) -> None:
+    def __exit__(self, error_class: type[BaseException] | None, *details: object) -> None:
         if self._use is not None:
             self._use.pending.discard(self)
+        if self._ends_with is not None:
+            self._ends_with.waiting.discard(self)
+        if error_class is None:
+            self._check_abandoned()  # The attempt may have ended during the last query.
+
+    def _check_abandoned(self) -> None:
+        if self._ends_with is not None and self._ends_with.is_abandoned:
+            raise StoppedByQuota
 
     @property
     def _may_snooze(self) -> bool:
@@ -189,6 +203,7 @@ class _Acquisition:
         return seconds
 
     def _check_others(self) -> None:
+        self._check_abandoned()
         if self._use is not None and self._max_wait < inf:
             self._use.check(self._limit.name)
 

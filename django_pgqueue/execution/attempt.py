@@ -245,6 +245,15 @@ def timeout_of(task: Task, backend: str) -> float | None:
     return effective_timeout(task, _backend(backend).settings.timeout)
 
 
+def timeout_message(task: Task, backend: str) -> str:
+    """Return the text that says which limit *task* has exceeded."""
+    seconds = timeout_of(task, backend) or 0
+    message = f"The task ran for longer than its timeout of {seconds:.10g} s."
+    if seconds and options_of(task).timeout is None:
+        message += " That is the backend's TIMEOUT, which @task(timeout=...) overrides."
+    return message
+
+
 @cache
 def _backend(alias: str) -> ConfiguredBackend:
     """Return the backend that enqueued a job or, if its alias has been removed, the first PgQueueBackend."""
@@ -475,6 +484,8 @@ class RunningAttempt:
     def _finish(
         self, outcome: Outcome, error: BaseException | None = None, is_finalized: bool = False
     ) -> FinishedAttempt:
+        if error is not None:
+            self._quotas.attempt_failed()
         if self._updated:
             job_updates.repeat_in_test(self._database, self.job.claim, self._updated)
         if error is not None and isinstance(outcome, Retried | Failed) and (lines := self.executor.captured_log()):
@@ -483,11 +494,7 @@ class RunningAttempt:
 
     def _as_timeout(self, error: BaseException) -> TaskTimeout:
         """Return a `TaskTimeout` that states the time limit, and either replaces *error* or is caused by it."""
-        seconds = timeout_of(self.task, self.job.backend) or 0
-        message = f"The task ran for longer than its timeout of {seconds:.10g} s."
-        if seconds and options_of(self.task).timeout is None:
-            message += " That is the backend's TIMEOUT, which @task(timeout=...) overrides."
-        timeout = TaskTimeout(message)
+        timeout = TaskTimeout(timeout_message(self.task, self.job.backend))
         if isinstance(error, TaskTimeout):
             timeout.__traceback__, timeout.__cause__ = error.__traceback__, error.__cause__
         else:

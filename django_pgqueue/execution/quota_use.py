@@ -24,10 +24,12 @@ class QuotaUse:
     _is_stopped = False  # Acquires of all quotas are refused.
     _interruptions = 0
     _must_release = False
+    is_abandoned = False  # The attempt has ended without success while acquires were waiting.
 
     def __init__(self) -> None:
         self.lock = threading.Lock()
         self.pending: set[object] = set()  # The acquires in progress that a refusal would apply to.
+        self.waiting: set[object] = set()  # All acquires in progress, except those inside `once`.
 
     # ---- for acquires
 
@@ -78,6 +80,14 @@ class QuotaUse:
         if self._snooze is not None:
             self._is_stopped = True
         return error
+
+    def attempt_failed(self) -> None:
+        """
+        Stop the acquires that are waiting, and those that follow them, because the next attempt repeats their calls.
+
+        If none is waiting, later ones go ahead: they may belong to a client that jobs share.
+        """
+        self.is_abandoned = bool(self.waiting)
 
     def _overriding_error(self) -> BaseException | None:
         if self._snooze is not None and self._is_stopped:

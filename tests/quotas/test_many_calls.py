@@ -11,12 +11,12 @@ from functools import partial
 import pytest
 from asgiref.sync import sync_to_async
 
-from django_pgqueue import Cancel, Quota, Snooze, once
+from django_pgqueue import Cancel, Quota, Snooze, aonce, once
 from django_pgqueue.core.outcomes import Cancelled, Released, Retried, Snoozed, Succeeded
 from django_pgqueue.db import quotas
 from django_pgqueue.exceptions import Interrupted, Interruption, StoppedByQuota, TaskTimeout
 from django_pgqueue.execution import quota_warnings
-from django_pgqueue.models import Job
+from django_pgqueue.models import Effect, Job
 from django_pgqueue.testing import advance_time, run_jobs
 from django_pgqueue.worker.slots.monitor import SlotMonitor
 from tests.support.app import tasks
@@ -313,6 +313,88 @@ class TestRefusal:
         assert [outcome_of(submit(slots, action)) for _ in range(2)] == [Succeeded] * 2
         [warning] = warnings(caplog)
         assert "'api'" in warning and "outside the try" in warning
+
+
+class TestEndOfTheAttempt:
+    @pytest.fixture
+    def end_beside(self, slots, monkeypatch):
+        """Return a function that ends an attempt while a coroutine waits for its turn, and then gives it that turn."""
+        is_waiting, has_turn, leftovers = threading.Event(), threading.Event(), []
+
+        def postponed(*args):
+            is_waiting.set()
+            has_turn.wait(PATIENCE_SECONDS)
+            return 0.0
+
+        def end(function, error):
+            async def action():
+                leftovers.append(asyncio.create_task(function()))
+                while not is_waiting.is_set():
+                    await asyncio.sleep(0.001)
+                if error is not None:
+                    raise error
+
+            outcome = outcome_of(submit(slots, action, tasks.act_async))
+            has_turn.set()
+            wait_until(leftovers[0].done)
+            leftovers[0].exception()
+            return outcome
+
+        monkeypatch.setattr(quotas, "reserve", lambda *args: quotas.Turn(True, 0.01, 0.01, 0, 0))
+        monkeypatch.setattr(quotas, "postponed", postponed)
+        return end
+
+    @pytest.mark.parametrize("max_wait", [60, None])
+    @pytest.mark.parametrize("style", [collect, threads, async_loop], ids=name_of)
+    @pytest.mark.parametrize(
+        ("error", "outcome"), [(None, Succeeded), (Snooze(0), Snoozed), (ValueError, Retried), (Cancel, Cancelled)]
+    )
+    def test_waiting_acquires_call_only_after_a_success(self, end_beside, max_wait, style, error, outcome):
+        client = Client(Quota("api", "1/s", max_wait=max_wait))
+
+        assert end_beside(partial(style, client), error) is outcome
+        assert sorted(client.calls) == ([] if error else [*CALLS])
+
+    def test_an_acquire_inside_an_effect_continues(self, slots, monkeypatch):
+        client, waiting, has_turn = Client(Quota("api", "1/s")), set(), threading.Event()
+
+        def postponed(run, name, turn):
+            waiting.add(id(turn))
+            return 0.0 if has_turn.is_set() else 0.01
+
+        async def fail():
+            while len(waiting) < 2:
+                await asyncio.sleep(0.001)
+            raise ValueError
+
+        async def action():
+            await asyncio.gather(aonce("call", partial(client.asend, "effect")), client.asend("plain"), fail())
+
+        monkeypatch.setattr(quotas, "reserve", lambda *args: quotas.Turn(True, 0.01, 0.01, 0, 0))
+        monkeypatch.setattr(quotas, "postponed", postponed)
+        assert outcome_of(submit(slots, action, tasks.act_async)) is Retried
+        has_turn.set()
+
+        wait_until(Effect.objects.filter(status="happened").exists)
+        assert client.calls == ["effect"]
+
+    def test_a_shared_coroutine_keeps_working_if_no_acquire_was_waiting(self, slots):
+        client, has_ended, leftovers = Client(Quota("api", "1000/s")), threading.Event(), []
+
+        async def send_later():
+            await asyncio.to_thread(has_ended.wait, PATIENCE_SECONDS)
+            await client.asend(1)
+
+        async def action():
+            leftovers.append(asyncio.create_task(send_later()))
+            await client.asend(0)
+            raise ValueError
+
+        ended(submit(slots, action, tasks.act_async))
+        has_ended.set()
+
+        wait_until(leftovers[0].done)
+        assert client.calls == [0, 1]
 
 
 class TestShutdown:
