@@ -10,12 +10,15 @@ import re
 import sysconfig
 import traceback
 from collections.abc import Callable
+from types import FrameType
 from typing import Any
 
 from .errors import OWN_DIRECTORY, exception_chain, get_traceback
 
 LIBRARY = re.compile(r"(^|/)(site-packages|dist-packages|lib(64)?/python\d(\.\d+)?|python\d+\.zip)/")
 LIBRARY_ROOTS = (f"{sysconfig.get_path('stdlib')}/", OWN_DIRECTORY, "<frozen ")
+
+Frames = list[tuple[FrameType, int]]  # With their line numbers, outermost first.
 
 
 def is_project_file(path: str) -> bool:
@@ -24,19 +27,26 @@ def is_project_file(path: str) -> bool:
 
 
 def of_error(error: BaseException, task_path: str) -> str:
+    """Return `of_frames` for the traceback of *error* or, failing that, for those of its causes."""
+    for link in exception_chain(error):
+        if location := of_frames(list(traceback.walk_tb(get_traceback(link))), task_path):
+            return location
+    return ""
+
+
+def of_frames(frames: Frames, task_path: str) -> str:
     """
-    Return ``file:line`` for the project's innermost frame in *error* or, failing that, in its causes, or else "".
+    Return ``file:line`` for the project's innermost frame among *frames*, or "".
 
     The package of *task_path* always counts as the project, which may be installed like a library.
     """
     task_package = _top_level_package(task_path.rpartition(":")[2])  # without the prefix of a task source
-    for link in exception_chain(error):
-        for frame, line in reversed(list(traceback.walk_tb(get_traceback(link)))):
-            path = frame.f_code.co_filename
-            if not path.endswith(".py"):  # generated code, or a compiled extension
-                continue
-            if is_project_file(path) or _top_level_package(str(frame.f_globals.get("__name__"))) == task_package:
-                return f"{path}:{line}"
+    for frame, line in reversed(frames):
+        path = frame.f_code.co_filename
+        if not path.endswith(".py"):  # generated code, or a compiled extension
+            continue
+        if is_project_file(path) or _top_level_package(str(frame.f_globals.get("__name__"))) == task_package:
+            return f"{path}:{line}"
     return ""
 
 

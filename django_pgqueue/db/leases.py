@@ -18,7 +18,7 @@ from django_pgqueue.core.states import AttemptOutcome
 from django_pgqueue.exceptions import ClaimExpired
 
 from .attempts import RECORD_SQL, Record, record_parameters
-from .base import Connection, change, fetch
+from .base import Connection, change, fetch, text_for
 from .fence import FENCE, TOKEN, fences
 from .finalize import MAX_LAST_ERROR_CHARS
 from .notifications import notify_queues_sql
@@ -249,19 +249,20 @@ def recover(
     outcome: AttemptOutcome,
     error_class: str,
     message: str,
+    traceback: str = "",
 ) -> list[Recovered]:
     """
     Recover *jobs*, which this transaction has locked. Each is retried after its delay, or fails if out of attempts.
 
-    The attempts count, and are recorded with *outcome*, *error_class* and *message*.
+    The attempts count, and are recorded with *outcome*, *error_class*, *message* and *traceback*.
     """
     if not jobs:
         return []
     parameters = {
         **_fenced([job.claim for job in jobs]),
         "delays": list(delays),
-        "summary": message[:MAX_LAST_ERROR_CHARS],
-        **record_parameters(connection, [Record(outcome.value, error_class, outcome.value, message)]),
+        "summary": text_for(connection)(message)[:MAX_LAST_ERROR_CHARS],
+        **record_parameters(connection, [Record(outcome.value, error_class, outcome.value, message, traceback)]),
     }
     return [Recovered(job_id, status) for job_id, status, _ in fetch(connection, RECOVER_SQL, parameters)]
 

@@ -32,9 +32,9 @@ from django_pgqueue.worker.ipc.claim_table import ClaimTable
 from django_pgqueue.worker.ipc.stack_file import StackFile
 from django_pgqueue.worker.ipc.stats_pipe import StatsSender
 from django_pgqueue.worker.ipc.wakeup import Wakeup
-from django_pgqueue.worker.slots.job import format_job_stack
 from django_pgqueue.worker.slots.monitor import SlotMonitor
 from django_pgqueue.worker.slots.slots import Slots
+from django_pgqueue.worker.slots.stacks import format_job_stack, hung_tasks
 from django_pgqueue.worker.slots.stopping.deadlock import DeadlockDetector
 from django_pgqueue.worker.slots.stopping.interrupter import Interrupter
 from django_pgqueue.worker.slots.stopping.main_thread import SignalState
@@ -333,6 +333,9 @@ class Child:
 
     def _shut_down(self) -> int:
         self._stats_sender.send()
+        if self._stack_file is not None:
+            for task in hung_tasks(self._slots.running()):
+                self._stack_file.report(task)
         self._interrupter.stop()
         if not self.loop.jobs.claims:  # Otherwise a task has outlasted the grace period, and still needs its threads.
             self._slots.stop()

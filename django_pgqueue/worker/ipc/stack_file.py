@@ -5,15 +5,19 @@ The supervisor first sends a `ShowStack` command. The child's reply is exact, an
 replying thread holds the GIL. No reply means that C code is holding the GIL. The supervisor then sends a signal, on
 which `faulthandler` dumps the stacks of all threads. It reads the frames without the GIL, which would be unsafe if
 other threads were running, but in this situation none can.
+
+A child that exits while tasks are past their timeouts reports them unasked, so the supervisor never waits for that.
 """
 
 import faulthandler
+import json
 import os
 import re
 import signal
 import traceback
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
+from typing import NamedTuple
 
 from .claim_table import anonymous_file
 
@@ -24,8 +28,17 @@ DUMP_SIGNAL: int = getattr(signal, "SIGRTMIN", signal.SIGUSR2)
 CALLER = str(Path(__file__).parent.parent / "slots" / "interruption.py")
 
 _END = "\nend of job %d\n"
+_HUNG = re.compile(r"^hung (\[.*\])\n", re.MULTILINE)
 _THREAD = re.compile(r"^(?:Current thread|Thread) .*$", re.MULTILINE)
 _FRAME = re.compile(r'^  File "(.*)", line (\d+) in (.*)$', re.MULTILINE)
+
+
+class HungTask(NamedTuple):
+    """The *message* and the *traceback* to record for a task that its timeout did not stop."""
+
+    job_id: int
+    message: str
+    traceback: str
 
 
 class StackFile:
@@ -52,7 +65,14 @@ class StackFile:
         """Write *stack* as the reply to a `ShowStack` command."""
         os.write(self.descriptor, (stack + _END % job_id).encode(errors="backslashreplace"))
 
+    def report(self, task: HungTask) -> None:
+        os.write(self.descriptor, f"\nhung {json.dumps(task)}\n".encode())
+
     # Used by the supervisor
+
+    def reported(self) -> list[HungTask]:
+        """Return the complete reports that the child has written."""
+        return [HungTask(*json.loads(line)) for line in _HUNG.findall(self._read())]
 
     def clear(self) -> None:
         os.truncate(self.descriptor, 0)

@@ -18,8 +18,9 @@ has a live child send ``task_finished`` for it.
 import logging
 import random
 import signal
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
 from enum import Enum, auto
 from functools import partial
 from typing import NamedTuple
@@ -39,6 +40,7 @@ from django_pgqueue.worker.config import WorkerConfig
 from django_pgqueue.worker.ipc.claim_table import ClaimState
 from django_pgqueue.worker.ipc.process import ChildProcess
 from django_pgqueue.worker.ipc.protocol import MAX_CLAIMS_PER_LINE
+from django_pgqueue.worker.ipc.stack_file import HungTask
 from django_pgqueue.worker.quarantine import Quarantine
 
 from .heartbeat import Heartbeat
@@ -95,6 +97,14 @@ class DeadChild(NamedTuple):
     cause: str
     at: float
     blames_tasks: bool
+    hung_tasks: Sequence[HungTask] = ()
+
+    def timeout_error(self, job_id: int) -> ErrorRecord:
+        """Return the error of a job that timed out. It has the task's stack if the child could still report that."""
+        for task in self.hung_tasks:
+            if task.job_id == job_id:
+                return replace(ErrorRecord.plain(TaskTimeout, task.message), traceback=task.traceback)
+        return ErrorRecord.plain(TaskTimeout, TIMEOUT_TEXT)
 
     def recovery_actions(self) -> dict[Claim, RecoveryAction]:
         """Return the action for each claim that the child held."""
@@ -187,26 +197,29 @@ class DeadChildren:
         """End the claims on *jobs*. Return the jobs whose attempts failed, grouped by error."""
         recovery_actions = child.recovery_actions()
 
-        def end(action: RecoveryAction, write: Callable[[Sequence[Running]], object]) -> list[Running]:
-            matching = [job for job in jobs if recovery_actions.get(job.claim, RecoveryAction.UNSTARTED) is action]
-            return self._quarantine.write(connection, matching, write)
+        def jobs_for(action: RecoveryAction) -> list[Running]:
+            return [job for job in jobs if recovery_actions.get(job.claim, RecoveryAction.UNSTARTED) is action]
 
-        timeout = ErrorRecord.plain(TaskTimeout, TIMEOUT_TEXT)
-        crash = ErrorRecord.plain(WorkerCrashed, CRASH_TEXT.format(child.cause))
+        write = partial(self._quarantine.write, connection)
         out_of_refunds: set[Claim] = set()
-        end(RecoveryAction.UNSTARTED, partial(_release, connection))
-        interrupted = end(RecoveryAction.INTERRUPTED, partial(_interrupt, connection, out_of_refunds))
-        return [
-            ([job for job in interrupted if job.claim in out_of_refunds], INTERRUPTED),
-            (end(RecoveryAction.TIMED_OUT, partial(self._fail, connection, AttemptOutcome.TIMEOUT, timeout)), timeout),
-            (end(RecoveryAction.CRASHED, partial(self._fail, connection, AttemptOutcome.CRASHED, crash)), crash),
-        ]
+        write(jobs_for(RecoveryAction.UNSTARTED), partial(_release, connection))
+        interrupted = write(jobs_for(RecoveryAction.INTERRUPTED), partial(_interrupt, connection, out_of_refunds))
+        failures = [([job for job in interrupted if job.claim in out_of_refunds], INTERRUPTED)]
+
+        failing: dict[tuple[AttemptOutcome, ErrorRecord], list[Running]] = defaultdict(list)
+        for job in jobs_for(RecoveryAction.TIMED_OUT):
+            failing[AttemptOutcome.TIMEOUT, child.timeout_error(job.id)].append(job)
+        crash = ErrorRecord.plain(WorkerCrashed, CRASH_TEXT.format(child.cause))
+        failing[AttemptOutcome.CRASHED, crash] = jobs_for(RecoveryAction.CRASHED)
+        for (outcome, error), matching in failing.items():
+            failures.append((write(matching, partial(self._fail, connection, outcome, error)), error))
+        return failures
 
     def _fail(
         self, connection: Connection, outcome: AttemptOutcome, error: ErrorRecord, jobs: Sequence[Running]
     ) -> None:
         delays = [backoff.delay_after_loss(self._config.constant_delay, job.attempts) for job in jobs]
-        leases.recover(connection, jobs, delays, outcome, error.class_path, error.message)
+        leases.recover(connection, jobs, delays, outcome, error.class_path, error.message, error.traceback)
 
 
 def _release(connection: Connection, jobs: Sequence[Running]) -> None:

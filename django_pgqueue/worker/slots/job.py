@@ -1,16 +1,16 @@
 """The state of a claimed job as it passes from a child's control loop to a slot and back."""
 
 import logging
-import traceback
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
+from types import TracebackType
 
+from django_pgqueue.compat import Task
 from django_pgqueue.core.job_result import Progress
 from django_pgqueue.core.outcomes import Claim, ClaimedJob
 from django_pgqueue.db.claim import EarlierAttempt
 from django_pgqueue.exceptions import Interruption, TaskCancelled, TaskTimeout
 from django_pgqueue.execution.attempt import FinishedAttempt
-from django_pgqueue.worker.ipc.stack_file import format_task_stack
 
 from .interruption import CancellableCall, InterruptibleCall
 from .resources import AttemptResources
@@ -42,6 +42,8 @@ class InFlightJob:
     is_withdrawn: bool = False  # The event loop was blocked when its task should have started.
     polls_cancelled: bool = False  # The task may be checking ``context.cancelled``.
     deadline: float = float("inf")  # The monotonic time by which the task must finish.
+    timed_task: Task | None = None  # Set if the task has a timeout.
+    timeout_traceback: TracebackType | None = None  # Where the task timed out, until its other threads have stopped.
     soft_timeout: SoftTimeout | None = None
     progress: Progress | None = None  # The last value that the task reported.
     was_interrupted: bool = False  # An exception was raised in its thread. Never true for an async task.
@@ -96,13 +98,3 @@ def log_lost(claim: Claim, reason: type[Interruption]) -> None:
             *claim,
             extra=extra,
         )
-
-
-def format_job_stack(job_id: int, running: Iterable[InFlightJob]) -> str:
-    """Return the Python stack of a job's task, most recent call last, or an empty string if it is not *running*."""
-    for job in running:
-        if job.claim.job_id == job_id and job.call is not None:
-            # Omit local variables, which may contain secrets.
-            frames = traceback.StackSummary.extract(iter(job.call.frames()), capture_locals=False)
-            return format_task_stack(reversed(frames))
-    return ""

@@ -121,6 +121,12 @@ class AttemptResources:
         future.add_done_callback(self._calls.pop)
         return future
 
+    def call_threads(self) -> list[threading.Thread]:
+        """Return the threads that are running the task's calls. Only a stop knows those of the project's pools."""
+        stop = self.stop
+        calls = self._calls.copy().values() if stop is None else stop.calls()
+        return [thread for call in calls if (thread := call.thread) is not None]
+
     def add_task(self, task: asyncio.Task[Any]) -> None:
         with self._lock:
             self._tasks = self._tasks or WeakSet()

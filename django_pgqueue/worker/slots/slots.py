@@ -45,7 +45,7 @@ from django_pgqueue.core.backoff import Backoff
 from django_pgqueue.core.job_result import Progress
 from django_pgqueue.core.outcomes import ClaimedJob, ErrorRecord, Failed, Released, Succeeded
 from django_pgqueue.core.task_options import options_of
-from django_pgqueue.exceptions import Interrupted, Interruption
+from django_pgqueue.exceptions import Interrupted, Interruption, TaskTimeout
 from django_pgqueue.execution import attempt, session_pool, soft_timeouts, startup
 from django_pgqueue.execution.atomic import atomically
 from django_pgqueue.execution.attempt import FinishedAttempt, Needs, Steps
@@ -290,6 +290,7 @@ class Slots:
         del self._running[job.table_index]
         if job.deadline < inf:
             job.deadline = inf  # The timeout doesn't apply while the outcome waits to be written.
+            job.timeout_traceback = None
             if not job.has_timed_out:  # A timeout counts even if the child exits before it has written the outcome.
                 self.claim_table.set_deadline(job.table_index, 0.0)
         self.claim_table.finish(job.table_index)
@@ -409,6 +410,9 @@ class _SlotExecutor(attempt.Executor):
         try:
             # Not task.call(), because an interruption could arrive there after the function has returned.
             returned = call.run(partial(task.func, **kwargs) if kwargs else task.func, args)
+        except TaskTimeout as timeout:
+            self._job.timeout_traceback = timeout.__traceback__
+            raise
         finally:
             _thread.job = None
             if call.was_interrupted:
@@ -417,7 +421,8 @@ class _SlotExecutor(attempt.Executor):
         if call.has_swallowed and not self._job.is_lost:
             logger.warning(
                 "Job %s (%s) was interrupted, but succeeds because its task returned. If the task doesn't catch the "
-                "interruption, an error in its cleanup has replaced it: check the job's data.",
+                "interruption, an error in its cleanup has replaced it: check the job's data, and see "
+                "'Errors during cleanup' in docs/howto/timeouts.md.",
                 self._job.row.id,
                 self._job.row.task_path,
             )
@@ -431,6 +436,9 @@ class _SlotExecutor(attempt.Executor):
         calls.releases_connections = options.release_connections or options.share_threads
         try:
             return await call.run(task.func(*args, **kwargs))
+        except TaskTimeout as timeout:
+            self._job.timeout_traceback = (timeout.__cause__ or timeout).__traceback__
+            raise
         finally:
             calls.releases_connections = False
 
@@ -487,6 +495,7 @@ class _SlotExecutor(attempt.Executor):
         assert job.resources is not None
         job.resources.call = job.call = call
         if (timeout := attempt.timeout_of(task, job.row.backend)) is not None:
+            job.timed_task = task
             self._slots.set_deadline(job, clock.now() + timeout)
 
 

@@ -27,6 +27,7 @@ logger = logging.getLogger("django_pgqueue")
 MAX_COUNTED_GAP_SECONDS = 2.0
 LOOP_STALLED_SECONDS = 30.0
 INTERPRETER_SILENT_SECONDS = 10.0  # after this, assume that the child cannot read commands either
+GIL_HELD_SECONDS = 3.0  # after this, assume that no Python thread is running, so that their stacks can be dumped
 UNRESPONSIVE_SECONDS = 600.0
 CHECK_INTERVAL_SECONDS = 0.5  # reading thousands of claims takes milliseconds, and the supervisor wakes often
 KILL_AFTER_SECONDS = 5.0  # after the grace period
@@ -79,6 +80,11 @@ class HangDetector:
         }
         return self._diagnose() if has_started and not is_stopped else None
 
+    @property
+    def is_overdue_in_c_code(self) -> bool:
+        """Whether a task is past its deadline, and the child is unable to report where."""
+        return bool(self._overdue_for) and self._interpreter_silent_for > GIL_HELD_SECONDS
+
     def _diagnose(self) -> Hang | None:
         is_responsive = self._interpreter_silent_for < INTERPRETER_SILENT_SECONDS
         for claim, seconds in self._overdue_for.items():
@@ -104,18 +110,24 @@ class ChildMonitor:
         self._detector = HangDetector(grace)
         self._check_at = 0.0
         self._kill_at = float("inf")
+        self._has_dumped = False
 
     def check(self) -> None:
         """Check the child if a check is due, and kill it if it was asked to stop and is out of time."""
         now = clock.now()
         if now > self._kill_at:
-            self._child.kill()
-        elif self.hang is None and now >= self._check_at:
+            self._kill()
+        elif now >= self._check_at:
             self._check_at = now + CHECK_INTERVAL_SECONDS
             child = self._child
-            self.hang = self._detector.check(child.vitals(), child.overdue(), is_stopped=child.is_stopped())
-            if self.hang is not None:
-                self._terminate(self.hang)
+            hang = self._detector.check(child.vitals(), child.overdue(), is_stopped=child.is_stopped())
+            if self._detector.is_overdue_in_c_code and not self._has_dumped:
+                child.stack_file.clear()
+                child.dump_stacks()  # in advance, so that killing the child never waits for them
+            self._has_dumped = self._detector.is_overdue_in_c_code
+            if hang is not None and self.hang is None:
+                self.hang = hang
+                self._terminate(hang)
 
     def _terminate(self, hang: Hang) -> None:
         child = self._child
@@ -133,4 +145,10 @@ class ChildMonitor:
             self._kill_at = clock.now() + self._grace + KILL_AFTER_SECONDS
         else:
             logger.error("Killing child %s: %s.%s", child.pid, hang.reason, advice)
-            child.kill()
+            self._kill()
+
+    def _kill(self) -> None:
+        self._child.kill()
+        if self._has_dumped and (stacks := self._child.stack_file.dumped()):
+            self._has_dumped = False
+            logger.warning("The stacks of the tasks in child %s were:\n%s", self._child.pid, "\n".join(stacks))

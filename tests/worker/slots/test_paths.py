@@ -18,7 +18,7 @@ from django_pgqueue.core.outcomes import Cancelled, Failed, Released, Retried, S
 from django_pgqueue.exceptions import ClaimLost, Interrupted, TaskCancelled, TaskTimeout
 from django_pgqueue.execution.connection_limit import NoConnection
 from django_pgqueue.execution.current import current
-from django_pgqueue.worker.slots.job import format_job_stack
+from django_pgqueue.worker.slots.stacks import format_job_stack
 from tests.support.app import tasks
 from tests.support.app.models import Mark
 from tests.support.helpers import backend, here, receiving, wait_for_sleeper

@@ -1,5 +1,6 @@
 """Real workers interrupt tasks that time out, are cancelled, or delay a shutdown."""
 
+import linecache
 import re
 import signal
 import time
@@ -9,6 +10,7 @@ import pytest
 from django_pgqueue.exceptions import TaskCancelled, TaskTimeout
 from django_pgqueue.models import Job, JobAttempt
 from django_pgqueue.worker.supervisor.supervisor import MIN_DRAINING_SUSPECTS
+from tests.support.app import hung_tasks
 from tests.support.app import long_tasks as tasks
 from tests.support.app.models import Mark
 from tests.support.app.worker_tasks import (
@@ -96,6 +98,21 @@ class TestTimeout:
         assert Mark.objects.filter(note="stuck").count() == 1
         assert attempts_of(stuck) == [("timeout", True)]
         assert row(int(neighbour.id), "attempts") == (1,), "finished first, or given back"
+        assert f"{tasks.__file__}" in worker.log, "it shows where the task was"
+
+    @pytest.mark.parametrize("names", ["directly in_a_pool in_its_thread in_a_library", "in_the_loop"])
+    def test_task_that_hangs_in_a_network_call_is_reported_with_its_line(self, start_worker, names):
+        results = [getattr(hung_tasks, name).using(max_attempts=1).enqueue() for name in names.split()]
+        worker = start_worker("--grace", "1", TIMEOUT="2", EMAIL_ADMINS="1")
+
+        for result in results:
+            found = worker.wait_for_log(rf"Job {result.id} .* timeout of 2 s. .*TIMEOUT.* It was at (\S+):(\d+) ")
+            attempt = JobAttempt.objects.get(job=result.id)
+            assert "client.recv" in linecache.getline(found[1], int(found[2]))
+            assert f"{found[1]}:{found[2]}" in attempt.message
+            assert f"in {result.task.name}" in attempt.traceback
+            assert "secret" not in attempt.traceback
+            worker.wait_for_log(rf"line \d+, in {result.task.name}")  # in the email
 
     @pytest.mark.guarantee("Enforced timeouts")
     def test_stuck_task_without_other_jobs_is_not_waited_for(self, start_worker):

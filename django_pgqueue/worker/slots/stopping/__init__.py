@@ -1,7 +1,7 @@
 """
-Stop an attempt without changing its result. docs/internals/stopping.md traces a timeout step by step.
+Interrupt an attempt as Ctrl-C would, with limited time for cleanup.
 
-Read `stop` first.
+docs/internals/stopping.md traces a timeout step by step. Read `stop` first.
 
 - When to stop: `interrupter`, `soft_timeout`.
 - What to stop: `stop`, `calls`, `foreign_calls`, `nested_loop`, `programs`.

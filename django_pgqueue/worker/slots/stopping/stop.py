@@ -3,9 +3,9 @@ Stop one attempt: its task, the calls that it has in other threads, and their qu
 
 Two rules decide the order of the steps:
 
-- Code never sees a failure that the worker has caused. A query or a program is ended only after the code that waits
-  for it is sure to get the interruption instead. Otherwise it runs until the child exits.
-- Cleanup completes. What the task starts after an interruption is left alone until the next one.
+- A query or a program is ended only after the code that waits for it is sure to get the interruption instead of a
+  failure. Otherwise it runs until the child exits.
+- What the task starts after an interruption counts as cleanup, and is left alone until the next one.
 """
 
 import threading
@@ -160,7 +160,7 @@ class AttemptStop:
         return call
 
     def _stop_due_calls(self) -> None:
-        for call in self._calls():
+        for call in self.calls():
             thread = call.thread
             if thread is not None and call.is_due:
                 with holding(thread):
@@ -195,14 +195,14 @@ class AttemptStop:
                         call.send(thread, self._reason)
         self._programs.add(processes)
 
-    def _calls(self) -> list[Call]:
+    def calls(self) -> list[Call]:
         return [*self._worker_calls.copy().values(), *self._foreign_calls]
 
     # ---- in the attempt's threads
 
     def raise_here(self) -> None:
         """Raise the interruption in the calling thread, unless its call has had it and is cleaning up."""
-        call = next((each for each in self._calls() if each.thread is threading.current_thread()), None)
+        call = next((each for each in self.calls() if each.thread is threading.current_thread()), None)
         if call is None:
             raise self._reason
         if not call.is_cleaning_up:
@@ -241,7 +241,7 @@ class AttemptStop:
         if self.task.is_in_user_code:
             self._find_foreign_calls()
             threads.add(self.task.thread)
-        threads.update(call.thread for call in self._calls())
+        threads.update(call.thread for call in self.calls())
         return self._programs.remaining([each for each in threads if each is not None])
 
 
