@@ -147,7 +147,7 @@ def trial(request, tmp_path):
     print(f"{trial.total} jobs, {trial.held} held")
 
 
-def test_a_timeout_changes_no_result(start_worker, trial, slots):
+def test_they_finish_correctly_after_a_timeout(start_worker, trial, slots):
     start_worker("--concurrency", str(slots), "--max-connections", "20", BACKOFF="0")
 
     for _ in trial.rounds():
@@ -157,7 +157,7 @@ def test_a_timeout_changes_no_result(start_worker, trial, slots):
             trial.add(stalls=False, timeout=trial.random.uniform(0.3, 0.6))
 
 
-def test_a_deploy_changes_no_result(start_worker, trial, slots):
+def test_they_finish_correctly_after_a_deploy(start_worker, trial, slots):
     flags = ["--concurrency", str(slots), "--max-connections", "60"]
     for _ in trial.rounds():
         for _ in range(slots):
