@@ -122,6 +122,8 @@ class ScheduleForm(forms.ModelForm):
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self.derived: dict[str, Any] = {}
+        # Such a row also lacks the keys and limits of its task, so they are computed as for a new schedule.
+        self.completes_setup = bool(self.instance.setup_error)
         if "name" not in self.fields:  # view-only page
             return
         self.fields["name"].required = False
@@ -205,7 +207,7 @@ class ScheduleForm(forms.ModelForm):
             raise TypeError(gettext("Positional arguments must be a JSON array, and keyword arguments a JSON object."))
         if options_of(task).keeps_types:
             args, kwargs = with_annotated_types(task.func, task.takes_context, args, kwargs)
-        if values["task_path"] == self.instance.task_path:
+        if values["task_path"] == self.instance.task_path and not self.completes_setup:
             return self._edited_columns(task, (args, kwargs), values)
         columns = job_columns(task, args, kwargs, values["tick_argument"])
         return {name: columns[name] for name in (*CALL_COLUMNS, "max_attempts")}

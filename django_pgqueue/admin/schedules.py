@@ -51,7 +51,10 @@ def _switch(schedule: Schedule, *, on: bool) -> tuple[str, int]:
 
 
 def _run_now(schedule: Schedule) -> tuple[str, int]:
-    job = schedule.run_now()
+    try:
+        job = schedule.run_now()
+    except ValueError as error:
+        return str(error), messages.ERROR
     values = {"name": schedule, "id": job.id}
     if job.is_new:
         return gettext("The schedule “%(name)s” enqueued job %(id)d.") % values, messages.SUCCESS
@@ -157,7 +160,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
         changed = form.changed_data if change else form.cleaned_data
         values = {name: form.cleaned_data[name] for name in changed} | form.derived
         obj._state.db = self.database
-        if form.changed_data or not change:
+        if form.changed_data or form.completes_setup or not change:
             obj.write(**values)
         if step := obj.timing.misleading_step:
             text = gettext(
@@ -202,7 +205,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
         def label(field: str) -> str:
             return capfirst(schedule._meta.get_field(field).verbose_name)
 
-        call, progress = schedule.masked_call, schedule.known_progress
+        call = schedule.masked_call
         details = [
             Fact(gettext("Task"), schedule.task_path),
             Fact(gettext("Queue"), schedule.queue_name),
@@ -224,7 +227,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
             "subtitle": None,
             "status": self.state(schedule),
             "summary": capfirst(schedule.timing.words),
-            "problem": progress and call.scrub(progress.problem),
+            "problem": call.scrub(schedule.problem),
             "arguments": job_detail.arguments(call),
             "metadata": job_detail.metadata(call),
             "runs": [fact for fact in runs if fact.value],
@@ -237,12 +240,11 @@ class ScheduleAdmin(ReadOnlyAdmin):
 
     @admin.display(description=_("state"))
     def state(self, schedule: Schedule) -> SafeString:
-        progress = schedule.known_progress
         if schedule.retired_at is not None:
             style, text = "cancelled", gettext("removed from code")
         elif not schedule.is_enabled:
             style, text = "held", gettext("disabled")
-        elif progress is not None and progress.problem:
+        elif schedule.problem:
             style, text = "failed", gettext("cannot run")
         else:
             style, text = "done", gettext("enabled")

@@ -180,7 +180,7 @@ SELECT schedule_id
 # was planned. That tick is then planned again instead of being enqueued.
 DUE_SQL = """
 SELECT schedule.id, name, fingerprint, expression, every_seconds, time_zone, missed, next_at, clock_timestamp(),
-       overlap AND keys ->> 'job_key' IS NULL
+       overlap AND keys ->> 'job_key' IS NULL, queue_name <> ''
   FROM django_pgqueue_schedule AS schedule
   JOIN django_pgqueue_scheduleprogress ON schedule_id = schedule.id
  WHERE schedule.id = ANY(%(ids)s::bigint[])
@@ -301,6 +301,7 @@ class Due(NamedTuple):
     next_at: datetime
     now: datetime
     overlaps: bool = True  # whether a tick gets a job while that of an earlier one is live
+    has_queue: bool = True
 
 
 class Tick(NamedTuple):

@@ -6,6 +6,7 @@ admin form saves the values that it was opened with, and would overwrite the tim
 """
 
 import json
+import logging
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime, tzinfo
 from typing import Any, Self
@@ -13,11 +14,13 @@ from typing import Any, Self
 from django.core.validators import MinValueValidator
 from django.db import connections, models, transaction
 from django.db.models import Q
-from django.utils import timezone
+from django.utils import timezone, translation
+from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
 from django_pgqueue import registry
 from django_pgqueue.compat import Task, alters_data
+from django_pgqueue.core.backends import our_backends
 from django_pgqueue.core.conf import MAX_QUEUE_NAME_LENGTH, MAX_TASK_PATH_LENGTH, shared_notify_mode
 from django_pgqueue.core.keys import Keys
 from django_pgqueue.core.parsing import Duration, parse_boolean, parse_choice
@@ -30,6 +33,12 @@ from django_pgqueue.schedules import MAX_EXPRESSION_LENGTH, Missed, Skipped, Tim
 
 from . import calls
 from .databases import QueueQuerySet, database_of
+
+logger = logging.getLogger("django_pgqueue")
+
+SETUP_REMEDY = _(
+    "Set it up with Schedule.for_task(), as “Create a schedule from code” in the manual shows, or save it in the admin."
+)
 
 
 class Schedule(models.Model):
@@ -110,6 +119,9 @@ class Schedule(models.Model):
     def save(self, *args: Any, **kwargs: Any) -> None:
         super().save(*args, **kwargs)
         self.refresh_from_db(using=self._state.db, fields=["changed_at"])  # for `next_runs`
+        with translation.override(None):
+            if self.setup_error:
+                logger.warning("Schedule %r cannot run: %s", self.name, self.problem)
 
     @classmethod
     def for_task(
@@ -168,12 +180,35 @@ class Schedule(models.Model):
         """The schedule's progress, or ``None`` until a worker has seen the schedule."""
         return getattr(self, "progress", None)
 
+    @property
+    def setup_error(self) -> str:
+        """
+        Why this row, which `for_task` can't have made, will never run, or "".
+
+        Nothing fills in the missing values, because the jobs would still lack the keys and limits of their task.
+        """
+        if not self.backend:
+            return gettext("It has no backend.")
+        if not self.queue_name:
+            return gettext("It has no queue.")
+        # If it is from code or has progress, a worker knows its backend, for example that of another project.
+        if not (self.backend in _backend_aliases() or self.fingerprint or self.known_progress):
+            return gettext("Its backend %(backend)r is not a PgQueueBackend in TASKS.") % {"backend": self.backend}
+        return ""
+
+    @property
+    def problem(self) -> str:
+        """Why the schedule cannot run, or "". The text may quote its arguments."""
+        if error := self.setup_error:
+            return f"{error} {SETUP_REMEDY}"
+        return self.known_progress.problem if self.known_progress else ""
+
     def next_runs(self, count: int) -> list[datetime]:
         """
         Return the next *count* run times, or none if it will not run. This also works before a worker has seen it.
         """
         progress = self.known_progress
-        if not self.is_enabled or self.retired_at is not None or (progress is not None and progress.problem):
+        if not self.is_enabled or self.retired_at is not None or self.problem:
             return []
         try:
             if progress is None or progress.planned_for != self.changed_at or progress.next_at is None:
@@ -202,8 +237,12 @@ class Schedule(models.Model):
         Enqueue a job now, in addition to the scheduled runs.
 
         If a live job has the same job key, return that job instead of inserting one. Without *overlap*, all jobs of
-        this schedule share a key.
+        this schedule share a key. Raise ``ValueError`` if the schedule has no queue, because no worker would find
+        the job.
         """
+        if not self.queue_name:
+            text = gettext("Schedule %(schedule)s cannot run: %(problem)s")
+            raise ValueError(text % {"schedule": repr(self.name), "problem": self.problem})
         using = database_of(self)
         now = fetch(connections[using], "SELECT clock_timestamp()", {})[0][0]
         label = self.timing.label(now)
@@ -280,6 +319,16 @@ class Declaration(models.Model):
 
     def __str__(self) -> str:
         return self.worker
+
+
+def with_setup_errors(schedules: models.QuerySet[Schedule]) -> list[Schedule]:
+    """Return those of *schedules* that have a `Schedule.setup_error`, ordered by name."""
+    candidates = schedules.filter(Q(queue_name="") | ~Q(backend__in=_backend_aliases()))
+    return [each for each in candidates.select_related("progress").order_by("name") if each.setup_error]
+
+
+def _backend_aliases() -> list[str]:
+    return [backend.alias for backend in our_backends()]
 
 
 def _json_or_none(value: Any) -> str | None:

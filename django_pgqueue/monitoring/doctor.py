@@ -17,6 +17,7 @@ from django_pgqueue import registry
 from django_pgqueue.core.formatting import format_duration
 from django_pgqueue.core.outcomes import ErrorRecord
 from django_pgqueue.core.serialization import check_call
+from django_pgqueue.core.states import Status
 from django_pgqueue.core.text import manage_command
 from django_pgqueue.db import capacity, diagnostics, health, indexes, quotas, schema
 from django_pgqueue.db.base import Connection
@@ -65,6 +66,7 @@ def examine(alias: str) -> list[Problem]:
         found += list(_pooler(alias)) or _connections(connection)  # a pooler has limits of its own
         found += _unused_slots(connection, alias)
         found += _paused_quotas(connection)
+        found += _jobs_without_queue(alias)
     found += examine_tasks(alias)
     found += _tagged_checks(alias)
     order = list(Severity)
@@ -111,6 +113,14 @@ def _incompatible_jobs(call: Call, reason: str) -> Problem:
         "Keep the task and its old signature until these jobs have finished. If they are not needed, cancel each: "
         + command,
     )
+
+
+def _jobs_without_queue(alias: str) -> Iterator[Problem]:
+    """Earlier releases enqueued such a job for a schedule without a queue. It still holds that schedule's key."""
+    if count := Job.objects.using(alias).filter(status=Status.PENDING, queue_name="").count():
+        text = f"Jobs without a queue never run, and may keep their schedules from running. Found: {count:,}."
+        remedy = "Cancel them in a Django shell: Job.objects.filter(queue_name='').cancel()"
+        yield Problem("unfit_job", Severity.ERROR, text, remedy)
 
 
 def _incompatible_schedule(schedule: StoredSchedule, reason: str) -> Problem:

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from itertools import islice
 
 from django.db import OperationalError, connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
@@ -14,8 +15,9 @@ from django_pgqueue.db.base import PLANNER_SETTINGS_SQL, Connection, execute, is
 from django_pgqueue.db.dependencies import reports
 from django_pgqueue.db.locks import table_lockers
 from django_pgqueue.db.paused_queues import pauses
-from django_pgqueue.models import Job
+from django_pgqueue.models import Job, Schedule
 from django_pgqueue.models.databases import jobs_database
+from django_pgqueue.models.schedules import SETUP_REMEDY, with_setup_errors
 
 from . import blocked_jobs, jobs, locks, maintenance, releases, tasks, workers
 from .facts import HUNG_AFTER_SECONDS, JobFacts
@@ -23,6 +25,7 @@ from .problem import Problem, Severity, incomplete_check
 from .scope import Scope, schedule_tolerance, serves
 
 TIMEOUTS_SQL = "SET LOCAL lock_timeout = '500ms'; SET LOCAL statement_timeout = '3s'"
+SHOWN_SCHEDULES = 100
 RECENT_SECONDS = 3_600.0  # older failures and lost workers are not reported
 
 
@@ -62,9 +65,13 @@ def locked_tables(alias: str) -> Problem:
 
 def _run_checks(connection: Connection, alias: str, counted: Mapping[str, int]) -> list[Problem]:
     reported = health.reported_workers(connection)
+    unusable = {each.pk: each for each in with_setup_errors(Schedule.objects.using(alias).filter(is_enabled=True))}
+    found = [
+        jobs.unusable_schedule(each.name, each.setup_error, str(SETUP_REMEDY))
+        for each in islice(unusable.values(), SHOWN_SCHEDULES)
+    ]
     if not reported and health.is_unused(connection):
-        return [workers.first_steps()]
-    found: list[Problem] = []
+        return found or [workers.first_steps()]
     all_live: list[health.ReportedWorker] = []
     unchecked: list[object] = []
     unscheduled: list[str] = []
@@ -101,7 +108,8 @@ def _run_checks(connection: Connection, alias: str, counted: Mapping[str, int]) 
     backend_alias = next((backend.alias for backend in our_backends() if backend.uses_database(alias)), "default")
     found += blocked_jobs.stuck_dependents(stuck.ids, backend_alias)
     for schedule in health.failing_schedules(connection, schedule_tolerance(all_live), unscheduled):
-        found.append(jobs.failing_schedule(schedule))
+        if schedule.id not in unusable:
+            found.append(jobs.failing_schedule(schedule))
     if not any(task.dead_letters for task in failing):
         count, last_at = health.dead_letters(connection)
         if last_at is not None:

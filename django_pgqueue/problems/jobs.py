@@ -156,15 +156,17 @@ def schedules_off(backend: str) -> Problem:
     return Problem("schedules_off", Severity.INFO, text % {"backend": quoted(backend)})
 
 
+def unusable_schedule(name: str, reason: str, remedy: str) -> Problem:
+    text = gettext("Schedule %(schedule)s cannot run: %(problem)s") % {"schedule": quoted(name), "problem": reason}
+    return Problem("failing_schedule", Severity.ERROR, text, remedy, Link("django_pgqueue_schedule_changelist", {}))
+
+
 def failing_schedule(schedule: FailingSchedule) -> Problem:
-    page = Link("django_pgqueue_schedule_changelist", {})
     if schedule.problem:
         task_path, args, kwargs, metadata = json.loads(schedule.call)
-        text = gettext("Schedule %(schedule)s cannot run: %(problem)s") % {
-            "schedule": quoted(schedule.name),
-            "problem": Call(task_path, args, kwargs, metadata=metadata).scrub(schedule.problem),
-        }
-        return Problem("failing_schedule", Severity.ERROR, text, gettext("Fix or disable the schedule."), page)
+        reason = Call(task_path, args, kwargs, metadata=metadata).scrub(schedule.problem)
+        return unusable_schedule(schedule.name, reason, gettext("Fix or disable the schedule."))
+    page = Link("django_pgqueue_schedule_changelist", {})
     text = gettext("Schedule %(schedule)s is overdue by %(time)s.") % {
         "schedule": quoted(schedule.name),
         "time": format_duration(schedule.late or 0),

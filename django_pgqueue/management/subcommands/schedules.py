@@ -3,11 +3,13 @@
 from typing import Any
 
 from django.core.management.base import CommandError
+from django.db.models import Q
 
 from django_pgqueue.core.formatting import to_local_time
 from django_pgqueue.core.parsing import did_you_mean
 from django_pgqueue.core.text import manage_command
 from django_pgqueue.models import Schedule
+from django_pgqueue.models.schedules import with_setup_errors
 
 from ..arguments import as_list
 from .base import Invocation, add_subcommand
@@ -24,7 +26,10 @@ def add_subcommands(subparsers: Any) -> None:
 def manage_schedules(command: Invocation) -> None:
     """Apply ``--on``, ``--off`` and ``--run``, then list the schedules, unless a run was all that was asked."""
     backend = command.backend
-    schedules = Schedule.objects.using(backend.database).filter(backend=backend.alias).select_related("progress")
+    stored = Schedule.objects.using(backend.database).select_related("progress")
+    # Without a valid backend, a schedule would be in no list.
+    unusable_ids = [each.pk for each in with_setup_errors(stored)]
+    schedules = stored.filter(Q(backend=backend.alias) | Q(pk__in=unusable_ids))
     # All are looked up first, so that a misspelled name changes nothing.
     chosen = [(flag, _get(command, schedules, name)) for flag in FLAGS for name in as_list(command.options[flag])]
     job_ids: dict[str, int] = {}
@@ -42,7 +47,8 @@ def manage_schedules(command: Invocation) -> None:
 
 
 def _get(command: Invocation, schedules: Any, name: str) -> Schedule:
-    schedule = schedules.filter(name=name).first()
+    named = schedules.filter(name=name)
+    schedule = named.filter(backend=command.backend.alias).first() or named.first()
     if schedule is None:
         hint = did_you_mean(name, schedules.values_list("name", flat=True))
         listing = manage_command("pgqueue schedules", backend=command.backend.alias)
@@ -51,7 +57,10 @@ def _get(command: Invocation, schedules: Any, name: str) -> Schedule:
 
 
 def _run(command: Invocation, schedule: Schedule) -> int:
-    job = schedule.run_now()
+    try:
+        job = schedule.run_now()
+    except ValueError as error:
+        raise CommandError(str(error)) from error
     if not job.is_new:
         raise CommandError(f"Schedule {schedule.name!r} was not run because job {job.id} has not finished yet.")
     if not command.options["json"]:
@@ -65,16 +74,17 @@ def _row(schedule: Schedule) -> dict[str, Any]:
     state = "on" if schedule.is_enabled else "off"
     if schedule.retired_at is not None:
         state = "retired"
-    elif progress is not None and progress.problem:
+    elif schedule.problem:
         state = "problem"
     next_run = runs[0].isoformat(timespec="seconds") if runs else ""
     local_run = to_local_time(runs[0]).isoformat(timespec="seconds") if runs else ""
+    reason = f". Cannot run: {schedule.masked_call.scrub(schedule.problem)}" if state == "problem" else ""
     return {
-        "text": f"{state:<8} {local_run:<25} {schedule.name}: {schedule.timing.words}",
+        "text": f"{state:<8} {local_run:<25} {schedule.name}: {schedule.timing.words}{reason}",
         "name": schedule.name,
         "state": state,
         "runs": schedule.timing.words,
         "next": next_run,
         "last_job_id": None if progress is None else progress.last_job_id,
-        "problem": "" if progress is None else progress.problem,
+        "problem": schedule.problem,
     }

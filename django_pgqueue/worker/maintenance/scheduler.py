@@ -322,6 +322,8 @@ def tick_of(due: Due, interval: float | None = None) -> Tick:
         if due.missed == Missed.ALL or interval:
             backfill = max(late, MAX_BACKFILL) if due.missed == Missed.ALL else late
             at = min(at, max(due.next_at, timing.next(due.now - backfill)))
+        if not due.has_queue:  # no worker would find the job, and its key would block the runs after a correction
+            return Tick(due.id, at, "", makes_job=False, following=timing.next(at), problem="It has no queue.")
         makes_job = due.missed != Missed.SKIP or due.now - at < late
         return Tick(due.id, at, timing.label(at), makes_job, following=timing.next(at))
     except ValueError as error:
