@@ -676,3 +676,16 @@ def test_worker_prunes_old_effects(start_worker):
     start_worker()
 
     wait_until(lambda: not Effect.objects.exists(), "the effects to be pruned")
+
+
+@pytest.mark.django_db
+@pytest.mark.parametrize(("unknown", "status"), [("hold", "held"), ("fail", "held"), ("repeat", "cancelled")])
+def test_a_job_with_an_unconfirmed_effect_expires_only_if_it_may_be_repeated(unknown, status):
+    gateway = Gateway(TimeoutError("no answer"))
+    job_id, _ = run_attempt(lambda: once("charge", gateway.charge, unknown=unknown), tasks.act.using(expires="1h"))
+    Job.objects.update(expires_at=timezone.now() - timedelta(hours=1))
+    make_due(job_id)
+
+    run_jobs()
+
+    assert (row(job_id, "status"), gateway.calls) == ((status,), 1)

@@ -758,3 +758,19 @@ def test_a_dependency_that_finishes_just_before_it_is_watched_releases_the_job(m
     monkeypatch.setattr(checks, "MAX_SECONDS", HOUR)
 
     assert [each.id for each in run_checks(job_id).released] == [job_id]
+
+
+def test_a_job_is_released_if_only_its_last_dependency_finished_during_a_check(monkeypatch):
+    slow, quick = insert(), insert()
+    dependent = after([slow, quick], "cancel")
+    write = checks._Batch._write
+
+    def finish_and_write(batch):
+        finish([quick])
+        write(batch)
+
+    monkeypatch.setattr(checks._Batch, "_write", finish_and_write)
+    check()
+    finish([slow])
+
+    assert status(dependent) == "pending"

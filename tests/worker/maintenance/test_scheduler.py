@@ -706,3 +706,15 @@ def test_a_tick_is_checked_again_under_its_lock(monkeypatch, is_disabled):
         slow.work()
 
     assert jobs().count() == (0 if is_disabled else 1)
+
+
+def test_missed_ticks_make_one_job_even_if_no_key_prevents_more(worker):
+    only = worker(declares={"rare": definition()})
+    only.work()
+    make_tick("rare", ago=4 * RARELY)
+
+    for _ in range(20):
+        only.scheduler.run_once()
+        Job.objects.cancel()
+
+    assert jobs().count() == 1
