@@ -1,7 +1,7 @@
 """Database functions for models and migrations, and conversions of timestamps."""
 
 from collections.abc import Sequence
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from django.db import models
@@ -9,6 +9,7 @@ from django.utils import timezone
 
 from .core.conf import MAX_DATETIME, MIN_DATETIME, uses_time_zones
 
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _DATETIME_RANGE = MIN_DATETIME.timestamp(), MAX_DATETIME.timestamp()
 
 
@@ -39,7 +40,7 @@ def clamp_timestamp(compiler: Any, sql: str, params: Sequence[Any]) -> tuple[str
 def to_datetime(seconds: float) -> datetime:
     """Convert a Unix timestamp to a datetime, which is aware if USE_TZ is on."""
     if _DATETIME_RANGE[0] < seconds < _DATETIME_RANGE[1]:
-        value = datetime.fromtimestamp(seconds, UTC)
+        value = _EPOCH + timedelta(seconds=seconds)  # On Windows, fromtimestamp() covers only 1970 to 3000.
     else:  # PostgreSQL allows infinity and six-digit years
         value = MIN_DATETIME if seconds < 0 else MAX_DATETIME
     # Like the ORM, use the default time zone rather than the active one.

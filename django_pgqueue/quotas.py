@@ -265,7 +265,7 @@ class _Acquisition:
                 continue
             resources.raise_interruption()
             # A job that has made no call loses nothing by returning to the queue at once.
-            if resources.stop_by < (inf if self._may_snooze else until):
+            if resources.stop_by < (inf if self._may_snooze else clock.now() + left - nap):
                 if self._use is None:
                     raise Interrupted
                 raise self._use.interrupt(stops_others=self._may_snooze, is_async=self._is_async)

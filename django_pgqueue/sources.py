@@ -7,7 +7,6 @@ middleware has set up.
 
 import asyncio
 import logging
-import select
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -29,6 +28,7 @@ from .backend import PgQueueBackend
 from .compat import Task, is_running_tests
 from .core.context import Context
 from .core.job_result import JobResult
+from .core.system import wait_until_ready
 from .db import base, running
 from .db.base import ERRORS, fetch, is_read_only, run_unwrapped, sqlstate_of
 from .db.enqueue import Inserted
@@ -223,9 +223,8 @@ def _close_if_broken(wrapper: BaseDatabaseWrapper) -> None:
     ):
         return
     if not wrapper.connection.closed:
-        poll = select.poll()
-        poll.register(wrapper.connection.pgconn.socket, select.POLLIN)
-        if not poll.poll(0) or wrapper.is_usable():
+        has_input = wait_until_ready([wrapper.connection.pgconn.socket], 0)
+        if not has_input or wrapper.is_usable():
             return
     wrapper.close()
 

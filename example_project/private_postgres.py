@@ -25,6 +25,8 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
+assert sys.platform != "win32"  # Tells type checkers to skip the rest there.
+
 # --locale makes collation and case conversion independent of LANG.
 INITDB_OPTIONS = ("--username=postgres", "--auth=trust", "--encoding=UTF8", "--locale=C", "--no-instructions")
 # A socket path must not need quoting and is limited to 103 bytes, including the file name.

@@ -9,10 +9,12 @@ Every setting has a default, so the project runs without any setup. These enviro
 """
 
 import os
+import sys
 from pathlib import Path
 
 import django
 import environ
+from django.core.exceptions import ImproperlyConfigured
 
 BASE_DIR = Path(__file__).resolve().parent
 env = environ.Env()
@@ -72,6 +74,8 @@ TEMPLATES = [
 # child processes must call shared_url() too.
 database_url = os.environ.get("DATABASE_URL")
 if not database_url:
+    if sys.platform == "win32":
+        raise ImproperlyConfigured("Set DATABASE_URL, or use WSL. The private server doesn't run on Windows.")
     import private_postgres
 
     database_url = private_postgres.shared_url(BASE_DIR / ".postgres")

@@ -153,7 +153,7 @@ def _omit_own_frames(report: traceback.TracebackException) -> None:
         kept, is_omitted = [], False
         for frame in current.stack:
             is_omitted = frame.filename.startswith(OWN_DIRECTORY) or (
-                is_omitted and bool(WRAPPER_FILE.search(frame.filename))
+                is_omitted and bool(WRAPPER_FILE.search(frame.filename.replace(os.sep, "/")))
             )
             if not is_omitted:
                 kept.append(frame)

@@ -16,7 +16,9 @@ from typing import Any
 from .errors import OWN_DIRECTORY, exception_chain, get_traceback
 
 LIBRARY = re.compile(r"(^|/)(site-packages|dist-packages|lib(64)?/python\d(\.\d+)?|python\d+\.zip)/")
-LIBRARY_ROOTS = (f"{sysconfig.get_path('stdlib')}/", OWN_DIRECTORY, "<frozen ")
+LIBRARY_ROOTS = tuple(
+    root.replace("\\", "/") for root in (f"{sysconfig.get_path('stdlib')}/", OWN_DIRECTORY, "<frozen ")
+)
 
 Frames = list[tuple[FrameType, int]]  # With their line numbers, outermost first.
 

@@ -14,10 +14,8 @@ Behind a pooler, the server session may belong to another client between transac
 application name are then LOCAL to each transaction, and nothing is prepared.
 """
 
-import os
 import socket
 import threading
-import time
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from typing import Any
@@ -26,6 +24,8 @@ import psycopg
 from django.db import DEFAULT_DB_ALIAS, connections
 from psycopg.pq import TransactionStatus
 from psycopg.pq.abc import PGresult
+
+from django_pgqueue.core.system import duplicate_socket, monotonic
 
 from .base import (
     BEGIN_SQL,
@@ -229,7 +229,7 @@ class WatchedConnection(psycopg.Connection):
     @contextmanager
     def waiting(self) -> Iterator[None]:
         """Allow `abort_if_overdue` while the block runs."""
-        self._sent_at = time.monotonic()
+        self._sent_at = monotonic()
         try:
             yield
         except psycopg.OperationalError as error:
@@ -261,7 +261,7 @@ class WatchedConnection(psycopg.Connection):
                 return
             self._was_aborted = True
             # Use a duplicate of the descriptor, because libpq closes its own when it reads EOF.
-            with suppress(OSError, psycopg.Error), socket.socket(fileno=os.dup(self.fileno())) as duplicate:
+            with suppress(OSError, psycopg.Error), duplicate_socket(self.fileno()) as duplicate:
                 duplicate.shutdown(socket.SHUT_RDWR)
 
 

@@ -10,7 +10,6 @@ error. Transactions and timeouts are left to `connection`.
 Source: PostgreSQL manual, libpq, "Pipeline Mode".
 """
 
-import select
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from typing import Any
@@ -20,6 +19,8 @@ from psycopg import abc
 from psycopg.adapt import PyFormat, Transformer
 from psycopg.pq import DiagnosticField, ExecStatus, Format, PipelineStatus, TransactionStatus
 from psycopg.pq.abc import PGresult
+
+from django_pgqueue.core.system import wait_until_ready
 
 from .base import PLACEHOLDER
 
@@ -123,7 +124,7 @@ class Pipeline:
         results: list[PGresult] = []
         try:
             while pgconn.flush():
-                self._wait(select.POLLIN | select.POLLOUT)  # the server may be blocked on sending results
+                self._wait(or_writable=True)  # the server may be blocked on sending results
             for _ in range(count):
                 while (result := self._next_result()) is not None:
                     results.append(result)
@@ -141,13 +142,11 @@ class Pipeline:
 
     def _next_result(self) -> PGresult | None:
         while self._pgconn.is_busy():
-            self._wait(select.POLLIN)
+            self._wait()
         return self._pgconn.get_result()
 
-    def _wait(self, events: int) -> None:
-        poll = select.poll()
-        poll.register(self._pgconn.socket, events)
-        poll.poll()
+    def _wait(self, *, or_writable: bool = False) -> None:
+        wait_until_ready([self._pgconn.socket], None, or_writable=or_writable)
         self._pgconn.consume_input()
 
     def _raise_first_error(self, results: Sequence[PGresult]) -> None:

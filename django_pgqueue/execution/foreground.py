@@ -36,6 +36,7 @@ from django_pgqueue.core.outcomes import Claim, ClaimedJob, Failed, Held, Outcom
 from django_pgqueue.core.parsing import MAX_SECONDS
 from django_pgqueue.core.states import Status
 from django_pgqueue.core.stop_requests import StopRequests
+from django_pgqueue.core.system import HANGUP_SIGNAL
 from django_pgqueue.db import actions, leases
 from django_pgqueue.db.base import PLANNER_SETTINGS_SQL, execute, is_lock_conflict
 from django_pgqueue.db.batches import bounded_waits
@@ -54,7 +55,7 @@ from .progress import ProgressWriter
 
 logger = logging.getLogger("django_pgqueue")
 
-STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, HANGUP_SIGNAL)
 STOPPED_TEXT = "The job was stopped while it ran in the foreground."
 BUSY_SECONDS = 0.5  # between two tries to finalize a job whose row is locked
 

@@ -5,7 +5,6 @@ Python finalizes an unfinished generator in whichever thread happens to free it.
 its cursor, and one that is inside ``transaction.atomic()`` rolls back.
 """
 
-import os
 import socket
 import sys
 from collections.abc import Callable, Iterator
@@ -17,6 +16,8 @@ import psycopg
 from django.db import transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 from psycopg.pq import PGconn
+
+from django_pgqueue.core.system import duplicate_socket
 
 from .query_cancel import cancel_statement, finish_interrupted_block
 
@@ -53,7 +54,7 @@ def detach(wrapper: BaseDatabaseWrapper) -> bool:
     connection.pgconn = _NOT_CONNECTED
     if not connection.lock.locked():  # Whoever locks it from now on finds it closed.
         return True
-    with suppress(OSError, psycopg.Error), socket.socket(fileno=os.dup(pgconn.socket)) as copy:
+    with suppress(OSError, psycopg.Error), duplicate_socket(pgconn.socket) as copy:
         copy.shutdown(socket.SHUT_RDWR)
     return False
 

@@ -6,7 +6,6 @@ That thread gets an interruption instead of the statement's error, and must be a
 
 import ctypes
 import logging
-import os
 import socket
 import threading
 from collections.abc import Callable
@@ -21,6 +20,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from psycopg import sql
 
 from django_pgqueue.core.errors import exception_chain
+from django_pgqueue.core.system import duplicate_socket
 from django_pgqueue.exceptions import Interruption
 
 from .thread_holds import wait_while_held
@@ -142,7 +142,10 @@ def _cancel_request(pgconn: Any) -> Callable[[], None]:
     """Return a function that calls PQcancel() without the GIL. psycopg's C code holds it, which blocks all threads."""
     if psycopg.pq.__impl__ == "python":
         return pgconn.get_cancel().cancel
-    get_cancel, cancel, free_cancel = _libpq_functions()
+    try:
+        get_cancel, cancel, free_cancel = _libpq_functions()
+    except AttributeError:  # Windows doesn't look for symbols in a library's dependencies.
+        return pgconn.get_cancel().cancel
     request = get_cancel(pgconn.pgconn_ptr)  # A copy, which outlives the connection. NULL if that is closed.
 
     def send() -> None:
@@ -173,7 +176,7 @@ def _terminate_session(wrapper: BaseDatabaseWrapper, raw: psycopg.Connection) ->
     application_name = raw.info.parameter_status("application_name")
     check_before_next_query(wrapper)
     # Use a duplicate, because libpq closes its own descriptor when it reads the end of the stream.
-    with socket.socket(fileno=os.dup(descriptor)) as copy:
+    with duplicate_socket(descriptor) as copy:
         if raw.fileno() == descriptor:  # Otherwise the number may have been reused before dup().
             copy.shutdown(socket.SHUT_RDWR)
     parameters = {**wrapper.get_connection_params(), "connect_timeout": CANCEL_SECONDS, "application_name": None}

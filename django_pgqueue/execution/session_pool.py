@@ -16,8 +16,6 @@ backend with a pool of its own would pass the session on without a reset, so the
 """
 
 import logging
-import os
-import select
 import weakref
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -35,6 +33,7 @@ from psycopg.adapt import AdaptersMap
 from psycopg.pq import ConnStatus, ExecStatus, PipelineStatus, TransactionStatus, abc
 
 from django_pgqueue.core import clock
+from django_pgqueue.core.system import register_at_fork, wait_until_ready
 from django_pgqueue.db import capacity
 from django_pgqueue.db.connection import is_pooled
 from django_pgqueue.db.locks import TASK_SESSION
@@ -482,9 +481,7 @@ def _last_result(pgconn: abc.PGconn) -> abc.PGresult | None:
 
 
 def _can_read(pgconn: abc.PGconn, seconds: float) -> bool:
-    poll = select.poll()
-    poll.register(pgconn.socket, select.POLLIN)
-    return bool(poll.poll(seconds * 1_000))
+    return bool(wait_until_ready([pgconn.socket], seconds))
 
 
 def _reset_after_fork() -> None:
@@ -496,4 +493,4 @@ def _reset_after_fork() -> None:
 
 
 # The forked process inherits every open session, and may use or close it at any time.
-os.register_at_fork(after_in_parent=expire_all, after_in_child=_reset_after_fork)
+register_at_fork(after_in_parent=expire_all, after_in_child=_reset_after_fork)

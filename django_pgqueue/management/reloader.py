@@ -23,6 +23,7 @@ from types import FrameType, TracebackType
 from django.apps import apps
 from django.utils import autoreload
 
+from django_pgqueue.core import system
 from django_pgqueue.core.stop_requests import StopRequests
 from django_pgqueue.core.text import escape_line
 
@@ -30,7 +31,7 @@ WORKER_VARIABLE = "PGQUEUE_RELOADED_WORKER"  # set for the subprocess, which has
 CHECK_SECONDS = 1.0  # as in Django's autoreloader
 # These can be too large to search every second.
 DATA_DIRECTORIES = {"media", "node_modules", "static", "staticfiles", "uploads"}
-STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, system.HANGUP_SIGNAL)
 
 
 class Reloader:
@@ -76,22 +77,22 @@ class Reloader:
         ) as worker:
             self._worker = worker
             if self._is_stopping:
-                worker.terminate()
+                system.request_stop(worker)
             while worker.poll() is None:
                 with suppress(subprocess.TimeoutExpired):
                     worker.wait(CHECK_SECONDS)
                 if not (self._is_stopping or self._is_replacing) and watcher.report_change():
                     self._is_replacing = True
-                    worker.terminate()
+                    system.request_stop(worker)
         return worker.returncode
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
         if not self._requests.add(number) or self._worker is None:
             return
         if self._requests.count > 1:
-            self._worker.send_signal(signal.SIGINT)  # it could take a SIGTERM for a repeat of the first
+            system.forward_signal(self._worker, signal.SIGINT)  # it could take a SIGTERM for a repeat of the first
         elif not self._is_replacing:
-            self._worker.terminate()
+            system.forward_signal(self._worker, signal.SIGTERM)
 
 
 class Watcher(autoreload.StatReloader):
@@ -138,9 +139,11 @@ def _project_directories() -> set[Path]:
     """Return the directories of the import path and of the apps, except for those of installed packages."""
     app_paths = [config.path for config in apps.app_configs.values()]  # also while the apps are not ready
     standard_library = Path(sysconfig.get_path("stdlib")).resolve()
+    paths = {Path(name).resolve() for name in (*sys.path, *app_paths)}
+    paths.discard(Path(sys.base_prefix).resolve())  # On Windows, Python's own directory is on the import path.
     return {
         path
-        for path in (Path(name).resolve() for name in (*sys.path, *app_paths))
+        for path in paths
         if not path.is_relative_to(standard_library) and not {"site-packages", "dist-packages"} & set(path.parts)
     }
 
@@ -168,11 +171,12 @@ def is_reloaded_worker() -> bool:
 
 def stop_with_reloader() -> None:
     """In a reloaded worker, stop gracefully if the reloader is killed, which closes the pipe on standard input."""
+    pipe = system.take_over_stdin()
 
     def wait() -> None:
-        while os.read(0, 1):
+        while os.read(pipe, 1):
             pass
-        os.kill(os.getpid(), signal.SIGTERM)
+        system.signal_this_process(signal.SIGTERM)
 
     threading.Thread(target=wait, name="pgqueue-reloader", daemon=True).start()
 
@@ -197,7 +201,6 @@ def survive_setup_errors() -> None:
             _report("The project could not be loaded. Waiting for a code change.")
             while not watcher.report_change():
                 time.sleep(CHECK_SECONDS)
-            arguments = autoreload.get_child_arguments()
-            os.execv(arguments[0], arguments)
+            system.continue_as(autoreload.get_child_arguments())
 
     sys.excepthook = retry

@@ -9,7 +9,6 @@ AMQP heartbeats are disabled, because no thread would send them on an idle conne
 """
 
 import atexit
-import os
 import socket
 from collections import defaultdict
 from contextlib import suppress
@@ -19,6 +18,7 @@ import kombu
 from amqp.exceptions import Blocked, ChannelError, MessageNacked
 
 from django_pgqueue.core.outcomes import ErrorRecord
+from django_pgqueue.core.system import register_at_fork
 from django_pgqueue.exceptions import MessageRefused, Unavailable, Unroutable
 
 CONNECT_SECONDS = 5.0
@@ -208,4 +208,4 @@ def _summary(error: BaseException) -> str:
     return ErrorRecord.of(error).summary
 
 
-os.register_at_fork(after_in_child=_idle.clear)  # a forked process must open its own connections
+register_at_fork(after_in_child=_idle.clear)  # a forked process must open its own connections

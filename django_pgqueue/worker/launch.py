@@ -18,6 +18,8 @@ from django.db import connections
 
 from django_pgqueue.core.conf import has_settings_module
 
+from . import system
+
 VARIABLE = "PGQUEUE_RELAUNCHED"
 
 
@@ -37,7 +39,8 @@ class Project(NamedTuple):
     @classmethod
     def current(cls, *, is_command_line: bool = False) -> "Project":
         """Describe this process. A script that calls ``call_command()`` may do anything else, so it isn't rerun."""
-        can_rerun = is_command_line and sys.argv[0] not in ("", "-")  # not a program from standard input
+        is_from_stdin = sys.argv[0] in ("", "-")
+        can_rerun = is_command_line and not is_from_stdin and system.CAN_EXEC
         command = [sys.executable, *sys.orig_argv[1:]] if can_rerun else []  # the launcher may have changed sys.argv
         names = [config.name for config in apps.get_app_configs()]
         return cls(import_paths(), names, sorted(connections), has_settings_module(), command)

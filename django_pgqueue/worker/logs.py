@@ -11,7 +11,6 @@ indefinitely for a handler that blocks. ``QueueHandler`` strips the arguments an
 
 import logging
 import os
-import select
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 
@@ -22,6 +21,7 @@ from django_pgqueue.core.text import escape_line, escape_lines
 from django_pgqueue.execution.current import current
 from django_pgqueue.logs import JobFilter
 
+from . import system
 from .threads import Call, CallThread
 
 # The package's logger, and those that Django and libraries use on the worker's threads.
@@ -213,9 +213,7 @@ def _write_to_stderr(record: logging.LogRecord, suffix: str = "") -> None:
         message = record.getMessage()
     except BaseException:  # arguments are formatted lazily and may raise
         message = str(record.msg)
-    poll = select.poll()
-    poll.register(2, select.POLLOUT)
-    if poll.poll(0):  # a writable pipe has room for PIPE_BUF bytes
+    if system.is_writable(2):
         line = f"{record.levelname} [{record.process}] {escape_line(message)}{suffix}"
         with suppress(OSError):
-            os.write(2, line.encode(errors="replace")[: select.PIPE_BUF - 1] + b"\n")
+            os.write(2, line.encode(errors="replace")[: system.ATOMIC_WRITE_BYTES - 1] + b"\n")

@@ -41,8 +41,9 @@ def running_worker(*flags: str, log: Path | None = None, **environment: str) -> 
 
 def interrupt_on_termination() -> None:
     """Make SIGTERM and SIGHUP raise ``KeyboardInterrupt``, like Ctrl-C, so that cleanup code runs."""
-    for number in (signal.SIGTERM, signal.SIGHUP):
-        signal.signal(number, signal.default_int_handler)
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    if sys.platform != "win32":
+        signal.signal(signal.SIGHUP, signal.default_int_handler)
 
 
 def _stop(worker: subprocess.Popen[bytes]) -> None:

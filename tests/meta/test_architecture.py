@@ -117,11 +117,17 @@ def test_only_compat_knows_that_there_are_two_frameworks():
     assert set(named) == {f"{PACKAGE}.compat"}
 
 
-def test_select_is_not_used():
-    """It raises for descriptors from 1,024 on, which a worker with many children or sockets has."""
+def test_only_two_modules_ask_which_system_they_are_on():
+    asking = {name for name, path in MODULES.items() if re.search(r"sys\.platform|os\.name\b", path.read_text())}
+
+    assert asking == {f"{PACKAGE}.core.system", f"{PACKAGE}.worker.system"}
+
+
+def test_select_is_used_only_for_windows():
+    """Elsewhere, it raises for descriptors from 1,024 on, which a worker with many children or sockets has."""
     assert [
         name for name, path in MODULES.items() if re.search(r"\bselect\.select\(|wait_select", path.read_text())
-    ] == []
+    ] == [f"{PACKAGE}.core.system"]
 
 
 def test_nothing_imports_a_test_module():

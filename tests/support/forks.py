@@ -80,7 +80,7 @@ class ForkedProcess(ForkServerProcess):
 
 def _fork_first_child() -> None:
     """Fork before any threads or settings exist, and use that process when the supervisor starts its first child."""
-    from django_pgqueue.worker.ipc import process
+    from django_pgqueue.worker import system
 
     ours, theirs = socket.socketpair()
     if (pid := os.fork()) == 0:
@@ -90,7 +90,7 @@ def _fork_first_child() -> None:
 
     class Adopted(subprocess.Popen):
         def __init__(self, command, *, stdin, pass_fds, env):
-            process.subprocess = subprocess
+            system.subprocess = subprocess
             super().__init__(command)
             reader, writer = os.pipe()
             self.stdin = os.fdopen(writer, "wb")
@@ -102,7 +102,7 @@ def _fork_first_child() -> None:
         def _execute_child(self, *arguments):
             self.pid, self._child_created = pid, True
 
-    process.subprocess = SimpleNamespace(**{**vars(subprocess), "Popen": Adopted})
+    system.subprocess = SimpleNamespace(**{**vars(subprocess), "Popen": Adopted})
 
 
 def _become_child(channel: socket.socket) -> None:

@@ -15,6 +15,7 @@ from django_pgqueue.execution.attempt import FinishedAttempt
 from django_pgqueue.worker.ipc.claim_table import ClaimState, Vitals
 from django_pgqueue.worker.ipc.process import ChildProcess, ChildStatus
 from django_pgqueue.worker.ipc.protocol import SCAN, ClaimsLost, Command
+from django_pgqueue.worker.ipc.stack_file import HungTask
 from django_pgqueue.worker.slots.interruption import InterruptibleCall
 from django_pgqueue.worker.slots.job import InFlightJob
 from django_pgqueue.worker.slots.slots import Slots
@@ -72,6 +73,9 @@ class FakeChild(ChildProcess):
 
     def overdue(self) -> dict[Claim, float]:
         return {}
+
+    def hung_tasks(self) -> list[HungTask]:
+        return []
 
     def held_count(self) -> int:
         return len(self.holds)

@@ -8,7 +8,6 @@ statement in `db.claim`, runs their tasks and records the outcomes; its loop is 
 
 import argparse
 import logging
-import os
 from dataclasses import replace
 from typing import Any
 
@@ -22,12 +21,13 @@ from django_pgqueue.core.parsing import MEGABYTE, parse_duration, parse_integer,
 from django_pgqueue.core.queues import Queues
 from django_pgqueue.db.connection import disable_django_pools
 from django_pgqueue.db.scan import waiting_queues
-from django_pgqueue.worker import launch, private_names
+from django_pgqueue.worker import launch, private_names, system
 from django_pgqueue.worker.config import MAX_CONCURRENCY, WorkerConfig
 from django_pgqueue.worker.logs import configure_logging
 from django_pgqueue.worker.supervisor.health_file import HealthFile
 from django_pgqueue.worker.supervisor.os_signals import ShutdownSignals
 from django_pgqueue.worker.supervisor.supervisor import Supervisor
+from django_pgqueue.worker.system import unix
 
 from .. import reloader
 from ..arguments import add_option, check_queues, get_backend, parsed_by, served_queue_names
@@ -197,6 +197,9 @@ class Command(BaseCommand):
             raise CommandError("--reload cannot be combined with --burst.")
         if options["interval"] is not None and not options["burst"]:
             raise CommandError("--interval requires --burst. Without it, the worker keeps running.")
+        for flag in system.UNAVAILABLE_FLAGS:
+            if options.get(flag.removeprefix("--").replace("-", "_")):
+                raise CommandError(f"{flag} is not available on Windows. Start the worker without it.")
         if options["reload"] and not is_running_tests():
             if not reloader.is_reloaded_worker():
                 raise SystemExit(reloader.Reloader().run())
@@ -241,7 +244,10 @@ def _prepare_health_file(path: str) -> HealthFile:
 
 def _warn_about_memory_limit(megabytes: int | None) -> None:
     """Celery's --max-memory-per-child is in kilobytes, so a copied value is never reached."""
-    if megabytes and megabytes > (total := os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // MEGABYTE):
+    if not megabytes:
+        return
+    total = unix.os.sysconf("SC_PHYS_PAGES") * unix.os.sysconf("SC_PAGE_SIZE") // MEGABYTE
+    if megabytes > total:
         logger.warning(
             "--max-memory is %d MB, but this machine has %d MB, so it has no effect. A number without a unit means "
             "megabytes; for kilobytes, add K.",

@@ -1,11 +1,11 @@
 """Say at startup what will keep a child from running as many waiting tasks as it has slots."""
 
 import logging
-import resource
 
 from django_pgqueue.compat import has_sync_receivers, task_backends, task_started
 from django_pgqueue.core.conf import Options
 from django_pgqueue.execution import middleware
+from django_pgqueue.worker import system
 from django_pgqueue.worker.config import WorkerConfig
 
 logger = logging.getLogger("django_pgqueue")
@@ -27,8 +27,8 @@ def log_advice(config: WorkerConfig) -> None:
             "Each async task will use a thread unless it has share_threads=True, because task_started has a "
             "synchronous receiver."
         )
-    limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if limit != resource.RLIM_INFINITY and limit < config.concurrency + OWN_DESCRIPTORS:
+    limit = system.open_file_limit()
+    if limit < config.concurrency + OWN_DESCRIPTORS:
         logger.warning(
             "This process may open only %d files, which is too few for a socket in each of its %d slots. Raise the "
             "limit with ulimit -n or LimitNOFILE=.",

@@ -7,19 +7,15 @@ Code that is waiting for those queries and programs must not see them fail, so i
 """
 
 import atexit
-import ctypes
-import operator
-import os
-import signal
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextlib import ExitStack, suppress
-from functools import partial
 from typing import Any, NoReturn
 
 from django_pgqueue.execution.thread_holds import holding
+from django_pgqueue.worker import system
 from django_pgqueue.worker.slots.interruption import cancel_statements
 from django_pgqueue.worker.slots.slots import Slots
 from django_pgqueue.worker.slots.thread_connections import wrappers_of
@@ -54,7 +50,7 @@ def exit_after(work: Callable[[], int], slots: Slots | None = None) -> NoReturn:
         except BaseException:
             sys.excepthook(*sys.exc_info())
         finally:
-            _kill_and_exit(pids, code)
+            system.kill_and_exit(pids, code)
 
 
 def _run_exit_functions(*, stop_pools: bool) -> None:
@@ -96,12 +92,3 @@ def _cancel_all_statements(until_exit: ExitStack) -> None:
         if thread is not threading.current_thread():
             until_exit.enter_context(holding(thread))
             cancel_statements(wrappers_of(thread))
-
-
-def _kill_and_exit(pids: Iterable[int], code: int) -> NoReturn:
-    """Python switches threads only between bytecodes, so none runs while ``map()`` calls these C functions."""
-    kill = ctypes.PyDLL(None).kill  # Unlike os.kill(), it doesn't raise if the process has exited.
-    kills = [partial(kill, pid, int(signal.SIGKILL)) for pid in pids]
-    steps: list[Callable[[], object]] = [*kills, partial(os._exit, code)]
-    list(map(operator.call, steps))
-    raise AssertionError("The process has exited.")

@@ -15,22 +15,23 @@ import os
 import signal
 import sys
 import threading
-from functools import partial
 from io import TextIOWrapper
 from typing import Any, NoReturn, TextIO
 
 from django_pgqueue import registry
 from django_pgqueue.core.outcomes import ErrorRecord
 from django_pgqueue.core.queues import worker_name_from_owner
+from django_pgqueue.core.system import register_at_fork, take_over_stdin
 from django_pgqueue.execution import startup
 from django_pgqueue.signals import worker_process_started
-from django_pgqueue.worker import launch, private_names
+from django_pgqueue.worker import launch, private_names, system
 from django_pgqueue.worker.config import WorkerConfig
 from django_pgqueue.worker.ipc.claim_table import ClaimTable
 from django_pgqueue.worker.ipc.protocol import STARTED, STOP_SIGNALS, StartMessage
-from django_pgqueue.worker.ipc.stack_file import DUMP_SIGNAL, StackFile
+from django_pgqueue.worker.ipc.stack_file import StackFile
 from django_pgqueue.worker.launch import Handover
 from django_pgqueue.worker.slots.stopping.main_thread import SignalState
+from django_pgqueue.worker.system import unix
 
 from .advice import log_advice
 from .breakpoints import explain_breakpoints
@@ -52,16 +53,9 @@ def main(handover: Handover | None = None) -> NoReturn:
     """Run a child, then exit the process. With a *handover*, the project's launcher has started it."""
     if isinstance(sys.stdout, TextIOWrapper):  # None if it was closed
         sys.stdout.reconfigure(line_buffering=True)  # show a task's output immediately, as in a terminal
-    exit_after(lambda: _serve(_take_over_stdin(), handover))
-
-
-def _take_over_stdin() -> TextIO:
-    """Return standard input and replace it with /dev/null, so that subprocesses of tasks cannot consume commands."""
-    commands = os.fdopen(os.dup(0), encoding="ascii")  # the duplicate is not inheritable
-    devnull = os.open(os.devnull, os.O_RDONLY)
-    os.dup2(devnull, 0)
-    os.close(devnull)
-    return commands
+        if sys.stdout.encoding != "utf-8":  # redirecting the output must not make print() fail
+            sys.stdout.reconfigure(errors="backslashreplace")
+    exit_after(lambda: _serve(os.fdopen(take_over_stdin(), encoding="ascii"), handover))
 
 
 def _serve(commands: TextIO, handover: Handover | None) -> NoReturn:
@@ -71,15 +65,11 @@ def _serve(commands: TextIO, handover: Handover | None) -> NoReturn:
         line = handover.first_line if handover else pipe.readline().decode()
     start = StartMessage.from_line(line)
     config = start.config
-    pipes = [start.status_pipe, start.wake_pipe]
-    if start.stats is not None:
-        pipes.append(start.stats)
-    for descriptor in pipes:
-        os.set_blocking(descriptor, False)
-    stack_file = None if start.stack_file is None else StackFile(start.stack_file)
-    inherited = [each for each in (*pipes, start.claim_table, start.stack_file) if each is not None]
-    for descriptor in inherited:
-        os.set_inheritable(descriptor, False)
+    status_pipe, wake_pipe = system.inherit_pipe(start.status_pipe), system.inherit_pipe(start.wake_pipe)
+    stats_pipe = None if start.stats is None else system.inherit_pipe(start.stats)
+    claims = system.inherit_file(start.claim_table)
+    stacks = None if start.stack_file is None else system.inherit_file(start.stack_file)
+    inherited = [each for each in (status_pipe, wake_pipe, stats_pipe, claims, stacks) if each is not None]
     children: list[Child] = []  # empty until it is created
 
     def stop(signum: int, frame: Any) -> None:
@@ -91,9 +81,8 @@ def _serve(commands: TextIO, handover: Handover | None) -> NoReturn:
         launch.relaunch(command, Handover(line, False, reason), commands.fileno(), inherited)
 
     _handle_signals(stop)
-    sys.setswitchinterval(
-        min(SWITCH_INTERVAL_SECONDS * max(config.concurrency / SWITCH_INTERVAL_SLOTS, 1), sys.getswitchinterval())
-    )
+    interval = SWITCH_INTERVAL_SECONDS * max(config.concurrency / SWITCH_INTERVAL_SLOTS, 1)
+    sys.setswitchinterval(min(max(interval, system.MIN_WAIT_SECONDS), sys.getswitchinterval()))
     set_up_project(config, start.python_path, relaunch, handover)
     if message := private_names.incompatibility():  # A package may have been upgraded under a running worker.
         raise ImportError(message)
@@ -110,53 +99,57 @@ def _serve(commands: TextIO, handover: Handover | None) -> NoReturn:
     log_advice(config)
     discard_connections()
     name_task_sessions(start.owner)
+    stack_file = None if stacks is None else StackFile(stacks)
     enable_dumps = (lambda: None) if stack_file is None else stack_file.enable_dumps
     enable_dumps()
-    claim_table = ClaimTable(start.claim_table, start.vital_signs)
+    claim_table = ClaimTable(claims, start.vital_signs)
+    uses_main_thread = config.concurrency == 1 and system.CAN_WAKE_MAIN_THREAD
     child = Child(
         config,
         start.owner,
         start.application_name,
         claim_table,
         commands,
-        start.status_pipe,
-        start.wake_pipe,
-        start.stats,
+        status_pipe,
+        wake_pipe,
+        stats_pipe,
         stack_file,
         on_connect=schedule_sync.repeat,
-        signal_state=SignalState(on_restore=enable_dumps) if config.concurrency == 1 else None,
+        signal_state=SignalState(on_restore=enable_dumps) if uses_main_thread else None,
     )
     children.append(child)
     # The modules imported so far are permanent, so exclude them from future garbage collections.
     gc.collect()
     gc.freeze()
-    os.write(start.status_pipe, STARTED)
+    system.write_pipe(status_pipe, STARTED)
 
     def control() -> int:
         code = child.run()
         schedule_sync.stop()
         return code
 
-    if config.concurrency > 1:
+    if not uses_main_thread:
         exit_after(control, child.loop.slots)
     # The loop's thread ends the process, because a task may never return the main thread.
     threading.Thread(target=exit_after, args=(control, child.loop.slots), name="pgqueue-control", daemon=True).start()
     child.run_slot()
     while True:
-        signal.pause()
+        unix.signal.pause()
 
 
 def _handle_signals(stop: Any) -> None:
     signal.signal(signal.SIGTERM, stop)
     # Ctrl-C sends SIGINT to the whole process group, and the supervisor decides how to react. Use a no-op handler,
     # because subprocesses of tasks would inherit SIG_IGN.
-    signal.signal(signal.SIGINT, lambda signum, frame: None)
+    for number in system.KEYBOARD_SIGNALS:
+        signal.signal(number, lambda signum, frame: None)
     # A task may save and restore all handlers. Python doesn't know faulthandler's, and the default would be fatal.
-    signal.signal(DUMP_SIGNAL, lambda signum, frame: None)
-    os.register_at_fork(
+    if system.DUMP_SIGNAL is not None:
+        signal.signal(system.DUMP_SIGNAL, lambda signum, frame: None)
+    register_at_fork(
         # Block signals across a fork, until the new process has restored the default handlers.
-        before=partial(signal.pthread_sigmask, signal.SIG_BLOCK, STOP_SIGNALS),
-        after_in_parent=partial(signal.pthread_sigmask, signal.SIG_UNBLOCK, STOP_SIGNALS),
+        before=lambda: unix.signal.pthread_sigmask(unix.signal.SIG_BLOCK, STOP_SIGNALS),
+        after_in_parent=lambda: unix.signal.pthread_sigmask(unix.signal.SIG_UNBLOCK, STOP_SIGNALS),
         after_in_child=_restore_signals,
     )
 
@@ -165,7 +158,7 @@ def _restore_signals() -> None:
     """Restore default signal handling in a process forked by a task. multiprocessing stops pools with SIGTERM."""
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     signal.signal(signal.SIGINT, signal.default_int_handler)
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)
+    unix.signal.pthread_sigmask(unix.signal.SIG_UNBLOCK, STOP_SIGNALS)
 
 
 def _import_tasks() -> None:

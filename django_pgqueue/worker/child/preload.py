@@ -17,11 +17,13 @@ import threading
 from contextlib import suppress
 from pathlib import Path
 
+from django_pgqueue.core.system import take_over_stdin
 from django_pgqueue.registry import import_task_modules
 from django_pgqueue.worker import launch
 from django_pgqueue.worker.config import WorkerConfig
-from django_pgqueue.worker.ipc.fork_server import PR_SET_PDEATHSIG, prctl
+from django_pgqueue.worker.ipc.fork_server import PR_SET_PDEATHSIG
 from django_pgqueue.worker.launch import Handover
+from django_pgqueue.worker.system import prctl, unix
 
 from .project import discard_connections, set_up_project
 
@@ -35,9 +37,10 @@ PF_EXITING = 0x4  # in a thread's flags; a joined thread stays listed for a mome
 def serve_forks(handover: Handover | None = None) -> None:
     """Run the server. Return only in a forked child, whose standard input is then its pipe from the supervisor."""
     # Exit with the supervisor, even during an import that hangs. Forks don't inherit this.
-    prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
+    prctl(PR_SET_PDEATHSIG, unix.signal.SIGKILL)
     signal.signal(signal.SIGINT, lambda number, frame: None)  # the supervisor decides how to react to Ctrl-C
-    with _take_over_stdin() as channel:
+    with socket.socket(fileno=take_over_stdin()) as channel:
+        channel.setblocking(True)
         with channel.makefile() as lines:
             line = handover.first_line if handover else lines.readline()
 
@@ -49,7 +52,7 @@ def serve_forks(handover: Handover | None = None) -> None:
         _preload()
         obstacles = [*_running_threads(), *_open_connections(channel)]
         _send(channel, obstacles=obstacles)
-        while not obstacles and (descriptors := socket.recv_fds(channel, 1, MAX_DESCRIPTORS)[1]):
+        while not obstacles and (descriptors := unix.socket.recv_fds(channel, 1, MAX_DESCRIPTORS)[1]):
             stdin, *others = descriptors
             try:
                 pid = _fork_orphan()
@@ -65,15 +68,6 @@ def serve_forks(handover: Handover | None = None) -> None:
             for descriptor in descriptors:
                 os.close(descriptor)
     os._exit(0)
-
-
-def _take_over_stdin() -> socket.socket:
-    """Return the socket on standard input and replace it with /dev/null, so that subprocesses don't inherit it."""
-    channel = socket.socket(fileno=os.dup(0))
-    channel.setblocking(True)
-    with Path(os.devnull).open("rb") as devnull:
-        os.dup2(devnull.fileno(), 0)
-    return channel
 
 
 def _preload() -> None:
@@ -92,7 +86,7 @@ def _running_threads() -> list[str]:
     names = [thread.name for thread in threading.enumerate() if thread is not threading.main_thread()]
     if not names:
         # Some libraries, such as NumPy's OpenBLAS, stop their threads for a fork and restart them on demand.
-        if (pid := os.fork()) == 0:
+        if (pid := unix.os.fork()) == 0:
             os._exit(0)
         _reap(pid)
         names = _native_thread_names()
@@ -141,7 +135,7 @@ def _fork_orphan() -> int:
     """Fork a process that the supervisor adopts. Return 0 in that process, and here its id, once it is adopted."""
     reader, writer = os.pipe()
     try:
-        if (intermediate := os.fork()) == 0:
+        if (intermediate := unix.os.fork()) == 0:
             return _fork_and_exit(writer)
         _reap(intermediate)
         os.set_blocking(reader, False)
@@ -158,7 +152,7 @@ def _fork_and_exit(writer: int) -> int:
     """Fork, write the new process's id to *writer*, and exit. Return 0 in the new process."""
     pid = None
     try:
-        if pid := os.fork():
+        if pid := unix.os.fork():
             os.write(writer, b"%d" % pid)
     finally:
         if pid != 0:

@@ -1,32 +1,14 @@
 """Decide when a child is recycled because of ``--max-jobs`` or ``--max-memory``."""
 
 import logging
-import resource
-import sys
-from pathlib import Path
 
 from django_pgqueue.core import clock
 from django_pgqueue.worker.config import WorkerConfig
+from django_pgqueue.worker.system import resident_megabytes
 
 logger = logging.getLogger("django_pgqueue")
 
 MEMORY_CHECK_SECONDS = 1.0
-
-_STATM = Path("/proc/self/statm")
-
-
-def resident_megabytes() -> float:
-    """
-    Return this process's resident memory in units of 1,048,576 bytes.
-
-    Without ``/proc``, return the peak instead of the current value.
-    """
-    try:
-        pages = int(_STATM.read_text().split()[1])
-    except (OSError, ValueError):
-        unit = 1 if sys.platform == "darwin" else 1_024  # macOS reports bytes, other systems kilobytes
-        return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * unit / 1_048_576
-    return pages * resource.getpagesize() / 1_048_576
 
 
 class RecyclingPolicy:

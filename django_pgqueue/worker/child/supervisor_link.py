@@ -9,12 +9,12 @@ before they expire.
 """
 
 import logging
-import os
 from collections.abc import Callable
 from contextlib import suppress
 from typing import TextIO
 
 from django_pgqueue.core import clock
+from django_pgqueue.worker import system
 from django_pgqueue.worker.config import WorkerConfig
 from django_pgqueue.worker.ipc.claim_table import ClaimTable
 from django_pgqueue.worker.ipc.protocol import (
@@ -84,7 +84,7 @@ class StatusReporter:
     def send(self, message: bytes) -> None:
         if self._descriptor is not None:
             with suppress(OSError):  # a full pipe wakes the supervisor anyway
-                os.write(self._descriptor, message)
+                system.write_pipe(self._descriptor, message)
 
 
 class WakePipe:
@@ -103,7 +103,7 @@ class WakePipe:
         if self._descriptor is None:
             return b""
         try:
-            messages = os.read(self._descriptor, 4096)
+            messages = system.read_pipe(self._descriptor, 4096)
         except BlockingIOError:
             return b""
         if not messages:

@@ -12,14 +12,13 @@ only appended. The supervisor tells the child how many vitals its table has, and
 Timestamps are seconds on the monotonic clock, which all processes on a machine share. Zero means "never".
 """
 
-import ctypes
 import mmap
 import os
 import struct
-import tempfile
 from typing import NamedTuple
 
 from django_pgqueue.core.outcomes import Claim
+from django_pgqueue.worker.system import anonymous_file
 
 _WORD_BYTES = 8
 _ENTRY = struct.Struct("=qqdq")  # id, version, deadline, state
@@ -195,15 +194,3 @@ class ClaimTable:
 
     def _write_state(self, table_index: int, state: int) -> None:
         self._words[table_index] = state
-
-
-def anonymous_file() -> int:
-    """Return the descriptor of a new file that is deleted when the last process closes it."""
-    if hasattr(os, "memfd_create"):  # Linux only. Preferred, because the disk may be full or read-only.
-        return os.memfd_create("django_pgqueue claims")
-    # Python lacks the function if it was built for an old C library, as conda's is. 1 is MFD_CLOEXEC.
-    create = getattr(ctypes.CDLL(None), "memfd_create", None)
-    if create is not None and (descriptor := create(b"django_pgqueue claims", 1)) >= 0:
-        return descriptor
-    with tempfile.TemporaryFile() as file:
-        return os.dup(file.fileno())

@@ -28,10 +28,11 @@ from contextlib import suppress
 from typing import IO, Any
 
 from django_pgqueue.core import clock
+from django_pgqueue.core.system import wait_until_ready
 from django_pgqueue.worker.config import WorkerConfig
+from django_pgqueue.worker.system import Inherited, prctl, unix
 
-from .process import Launcher, Process, run_entry
-from .wakeup import readable
+from .process import Launcher, Process, entry_arguments, entry_environment
 
 logger = logging.getLogger("django_pgqueue")
 
@@ -42,17 +43,6 @@ EXIT_POLL_SECONDS = 0.005
 # From <linux/prctl.h>.
 PR_SET_PDEATHSIG = 1
 PR_SET_CHILD_SUBREAPER = 36
-
-
-def prctl(option: int, value: int) -> bool:
-    """Set a Linux process *option*, and return whether the system supports it."""
-    if sys.platform != "linux":
-        return False
-    try:
-        import ctypes
-    except ImportError:  # Python was built without libffi
-        return False
-    return bool(ctypes.CDLL(None).prctl(option, *map(ctypes.c_ulong, (value, 0, 0, 0))) == 0)
 
 
 class ForkServer(Launcher):
@@ -78,12 +68,12 @@ class ForkServer(Launcher):
             self._start_server()
         return self._server is None or self._server.is_ready
 
-    def start(self, descriptors: list[int]) -> tuple[Process, list[int]]:
+    def start(self, files: list[int], pipes: list[int]) -> tuple[Process, list[Inherited]]:
         if self._server is None:
-            return super().start(descriptors)
+            return super().start(files, pipes)
         reader, writer = os.pipe()
         try:
-            reply = self._request(self._server, [reader, *descriptors])
+            reply = self._request(self._server, [reader, *files, *pipes])
         except OSError:
             os.close(writer)  # If a child was forked despite the error, the end of this pipe makes it exit.
             raise
@@ -107,7 +97,7 @@ class ForkServer(Launcher):
 
     def _start_server(self) -> None:
         if not prctl(PR_SET_CHILD_SUBREAPER, 1):
-            self._disable("it requires Linux and Python's ctypes module")
+            self._disable("it requires Linux")
             return
         self._has_been_subreaper = True
         try:
@@ -168,17 +158,18 @@ class _Server:
             try:
                 request = {"config": config.to_json(), "python_path": os.environ.get("PYTHONPATH")}
                 self._socket.sendall(json.dumps(request).encode() + b"\n")
-                self.process = run_entry("--preload", stdin=theirs.fileno(), descriptors=[])
+                command = [sys.executable, *entry_arguments(), "--preload"]
+                self.process = subprocess.Popen(command, stdin=theirs.fileno(), env=entry_environment())
             except OSError:
                 self._socket.close()
                 raise
         self._replies = self._socket.makefile("rb")
 
     def has_replied(self) -> bool:
-        return bool(readable([self._socket.fileno()], 0))
+        return bool(wait_until_ready([self._socket.fileno()], 0))
 
     def send(self, descriptors: list[int]) -> None:
-        socket.send_fds(self._socket, [b"f"], descriptors)
+        unix.socket.send_fds(self._socket, [b"f"], descriptors)
 
     def receive(self) -> dict[str, Any]:
         line = self._replies.readline()
@@ -208,7 +199,7 @@ class ForkedProcess:
         with self._lock:
             if self._exit_code is None:
                 try:
-                    pid, status = os.waitpid(self.pid, os.WNOHANG)
+                    pid, status = os.waitpid(self.pid, unix.os.WNOHANG)
                 except ChildProcessError:  # project code has reaped it; Popen reports 0 too
                     pid, status = self.pid, 0
                 self._exit_code = os.waitstatus_to_exitcode(status) if pid else None

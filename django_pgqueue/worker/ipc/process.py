@@ -12,7 +12,6 @@ import os
 import secrets
 import signal
 import subprocess
-import sys
 import threading
 from contextlib import suppress
 from math import inf
@@ -22,6 +21,7 @@ from typing import IO, NamedTuple, Protocol
 from django_pgqueue.core import clock
 from django_pgqueue.core.counters import TaskCounters
 from django_pgqueue.core.outcomes import Claim
+from django_pgqueue.worker import system
 from django_pgqueue.worker.config import WorkerConfig, max_claims
 from django_pgqueue.worker.launch import import_paths
 
@@ -39,7 +39,7 @@ from .protocol import (
     Stop,
     encode_command,
 )
-from .stack_file import DUMP_SIGNAL, StackFile
+from .stack_file import HungTask, StackFile
 from .stats_pipe import StatsReader
 
 
@@ -68,9 +68,9 @@ class Launcher:
         """Get ready for `start` without blocking. Return whether it may be called now."""
         return True
 
-    def start(self, descriptors: list[int]) -> tuple[Process, list[int]]:
-        """Return a new child, with a pipe as its standard input, and its numbers for *descriptors*."""
-        return run_entry(stdin=subprocess.PIPE, descriptors=descriptors), descriptors
+    def start(self, files: list[int], pipes: list[int]) -> tuple[Process, list[system.Inherited]]:
+        """Return a new child, with a pipe as its standard input, and what it inherits for *files* and *pipes*."""
+        return system.start_python(entry_arguments(), entry_environment(), files, pipes)
 
     def poll(self) -> list[int]:
         """Check on the launcher's own processes, and return the ids of those that it has yet to reap."""
@@ -80,17 +80,17 @@ class Launcher:
         """End the launcher's own processes. No child may be started afterward."""
 
 
-def run_entry(*arguments: str, stdin: int, descriptors: list[int]) -> "subprocess.Popen[bytes]":
-    """Run `worker.entry` in a new interpreter that finds the same modules as this one."""
+def entry_arguments() -> list[str]:
+    """Return the arguments with which a new interpreter runs `worker.entry`."""
     # -P keeps the working directory from shadowing modules. -I and -E would make it ignore PYTHONPATH.
     own_flags = subprocess._args_from_interpreter_flags()  # type: ignore[attr-defined]
     flags = ["-s" if flag == "-I" else flag for flag in own_flags if flag != "-E"]
-    return subprocess.Popen(
-        [sys.executable, *flags, "-P", "-m", "django_pgqueue.worker.entry", *arguments],
-        stdin=stdin,
-        pass_fds=descriptors,
-        env={**os.environ, "PYTHONPATH": os.pathsep.join(import_paths())},
-    )
+    return [*flags, "-P", "-m", "django_pgqueue.worker.entry"]
+
+
+def entry_environment() -> dict[str, str]:
+    """Return the environment in which a new interpreter finds the same modules as this one."""
+    return {**os.environ, "PYTHONPATH": os.pathsep.join(import_paths())}
 
 
 class ChildStatus(NamedTuple):
@@ -124,26 +124,23 @@ class ChildProcess:
         self._claim_table = ClaimTable.create(max_claims(config.concurrency))
         self._claim_table.set_vitals(drain_requested_at=drain_requested_at, maintained_at=inf if config.burst else 0.0)
         self.stack_file = StackFile.create()
-        self.status_pipe, status_pipe = os.pipe()
-        wake_pipe, self._wake_pipe = os.pipe()
-        stats_reader, stats_writer = os.pipe()
+        self.status_pipe, status_writer = system.create_pipe()
+        wake_reader, self._wake_pipe = system.create_pipe()
+        stats_reader, stats_writer = system.create_pipe()
         self._stats = StatsReader(stats_reader)
-        os.set_blocking(self.status_pipe, False)
-        os.set_blocking(self._wake_pipe, False)
-        os.set_blocking(stats_reader, False)
-        descriptors = [self._claim_table.descriptor, self.stack_file.descriptor, status_pipe, wake_pipe, stats_writer]
+        files = [self._claim_table.descriptor, self.stack_file.descriptor]
+        pipes = [status_writer, wake_reader, stats_writer]
         try:
-            self._process, descriptors = (launcher or Launcher()).start(descriptors)
+            self._process, inherited = (launcher or Launcher()).start(files, pipes)
         except OSError:
             self._close_files()
             raise
         finally:
-            os.close(status_pipe)
-            os.close(wake_pipe)
-            os.close(stats_writer)
+            for end in pipes:
+                system.close_pipe(end)
         # Tokens have a fixed length, so no owner is a prefix of another.
         self.owner = f"{name}:{self._process.pid}:{token}"
-        claim_table, stack_file, status_pipe, wake_pipe, stats_writer = descriptors  # as the child numbers them
+        claim_table, stack_file, status_pipe, wake_pipe, stats_pipe = inherited
         start_message = StartMessage(
             config=config,
             owner=self.owner,
@@ -154,11 +151,11 @@ class ChildProcess:
             status_pipe=status_pipe,
             wake_pipe=wake_pipe,
             python_path=os.environ.get("PYTHONPATH"),
-            stats=stats_writer,
+            stats=stats_pipe,
         )
         self._write(start_message.to_line())
         assert self._process.stdin is not None
-        os.set_blocking(self._process.stdin.fileno(), False)
+        system.stop_blocking(self._process.stdin)
 
     @property
     def pid(self) -> int:
@@ -172,7 +169,7 @@ class ChildProcess:
     def read_status(self) -> ChildStatus:
         """Return what the child has reported since the last call."""
         with suppress(BlockingIOError):
-            messages = os.read(self.status_pipe, 4096)
+            messages = system.read_pipe(self.status_pipe, 4096)
             self.is_retiring = self.is_retiring or protocol.RETIRING in messages
             self.is_suspect = self.is_suspect or protocol.SUSPECT in messages
             return ChildStatus(protocol.STARTED in messages, protocol.MORE_JOBS in messages, protocol.IDLE in messages)
@@ -193,7 +190,7 @@ class ChildProcess:
         return None
 
     def kill(self) -> None:
-        self._process.send_signal(signal.SIGKILL)
+        self._process.send_signal(system.KILL_SIGNAL)
 
     def held(self) -> list[ClaimState]:
         """Return the claims that the child holds, or held when it died. Empty after `close`."""
@@ -232,12 +229,17 @@ class ChildProcess:
         """Tell the child to write the stack of a job's task to its `stack_file`."""
         self._send(ShowStack(job_id))
 
+    def hung_tasks(self) -> list[HungTask]:
+        """Return the tasks that were past their timeouts when the child exited, if it could report them."""
+        return self.stack_file.reported()
+
     def dump_stacks(self) -> None:
         """Make the child dump all its stacks to its `stack_file`. This works even while C code holds the GIL."""
-        self._process.send_signal(DUMP_SIGNAL)
+        if system.DUMP_SIGNAL is not None:
+            self._process.send_signal(system.DUMP_SIGNAL)
 
     def terminate(self) -> None:
-        """Send SIGTERM, which reaches the child even if it isn't reading commands."""
+        """Send SIGTERM, which reaches the child even if it isn't reading commands. On Windows, it kills the child."""
         self._process.send_signal(signal.SIGTERM)
 
     def wake(self) -> None:
@@ -282,8 +284,8 @@ class ChildProcess:
             self._close_files()
 
     def _close_files(self) -> None:
-        os.close(self.status_pipe)
-        os.close(self._wake_pipe)
+        system.close_pipe(self.status_pipe)
+        system.close_pipe(self._wake_pipe)
         self._stats.close()
         self._claim_table.close()
         self.stack_file.close()
@@ -291,7 +293,7 @@ class ChildProcess:
     def _send_wakeup(self, message: bytes) -> None:
         with self._lock, suppress(BlockingIOError, BrokenPipeError):  # A full pipe already wakes the child.
             if not self._is_closed:
-                os.write(self._wake_pipe, message)
+                system.write_pipe(self._wake_pipe, message)
 
     def _send(self, command: Command) -> bool:
         """Send *command* and return whether the pipe had room for it."""
@@ -300,7 +302,7 @@ class ChildProcess:
     def _write(self, line: bytes) -> bool:
         """Write *line* to the child's standard input. Return whether the pipe had room for it."""
         assert self._process.stdin is not None
-        with self._lock, suppress(BlockingIOError, BrokenPipeError):
+        with self._lock, suppress(OSError):  # It is full or broken. Windows reports the latter as EINVAL.
             if not self._is_closed:
                 os.write(self._process.stdin.fileno(), line)
                 return True

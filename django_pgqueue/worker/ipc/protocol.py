@@ -12,12 +12,12 @@ don't recognize.
 """
 
 import json
-import select
 import signal
 from typing import NamedTuple
 
 from django_pgqueue.core.outcomes import Claim
 from django_pgqueue.worker.config import WorkerConfig
+from django_pgqueue.worker.system import ATOMIC_WRITE_BYTES, KEYBOARD_SIGNALS, Inherited
 
 # Bytes that a supervisor sends.
 WAKE = b"w"  # Jobs are available.
@@ -34,10 +34,10 @@ SUSPECT = b"d"  # A task may be blocking others, as with a lock that it has left
 EXIT_RETIRED = 10  # The exit code of a retired child.
 EXIT_REJECTED = 11  # That of a burst's child whose credentials the database rejects.
 
-STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
+STOP_SIGNALS = (signal.SIGTERM, *KEYBOARD_SIGNALS)
 
-# The command pipe is non-blocking. A line of up to PIPE_BUF bytes is written either completely or not at all.
-MAX_CLAIMS_PER_LINE = max(select.PIPE_BUF // 64, 1)
+# The command pipe is non-blocking. A line must be written either completely or not at all.
+MAX_CLAIMS_PER_LINE = max(ATOMIC_WRITE_BYTES // 64, 1)
 
 # The JSON keys of `StartMessage` fields that have been renamed since a release.
 _WIRE_KEYS = {"claim_table": "holdings", "status_pipe": "voice", "stats": "figures"}
@@ -57,13 +57,13 @@ class StartMessage(NamedTuple):
     config: WorkerConfig
     owner: str
     application_name: str
-    claim_table: int
-    status_pipe: int
-    wake_pipe: int
+    claim_table: Inherited
+    status_pipe: Inherited
+    wake_pipe: Inherited
     python_path: str | None
     vital_signs: int = 8  # The first release has eight, and doesn't send this field.
-    stats: int | None = None
-    stack_file: int | None = None
+    stats: Inherited | None = None
+    stack_file: Inherited | None = None
 
     def to_line(self) -> bytes:
         values = self._asdict()

@@ -9,20 +9,15 @@ other threads were running, but in this situation none can.
 A child that exits while tasks are past their timeouts reports them unasked, so the supervisor never waits for that.
 """
 
-import faulthandler
 import json
 import os
 import re
-import signal
 import traceback
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from .claim_table import anonymous_file
-
-# Prefer a signal that projects are unlikely to use.
-DUMP_SIGNAL: int = getattr(signal, "SIGRTMIN", signal.SIGUSR2)
+from django_pgqueue.worker import system
 
 # The innermost frame in this file calls the task. That frame and its callers belong to the worker.
 CALLER = str(Path(__file__).parent.parent / "slots" / "interruption.py")
@@ -49,7 +44,7 @@ class StackFile:
 
     @classmethod
     def create(cls) -> "StackFile":
-        return cls(anonymous_file())
+        return cls(system.anonymous_file())
 
     def close(self) -> None:
         os.close(self.descriptor)
@@ -57,9 +52,8 @@ class StackFile:
     # Used by the child
 
     def enable_dumps(self) -> None:
-        """Dump the stacks of all threads to the file whenever DUMP_SIGNAL arrives."""
-        faulthandler.unregister(DUMP_SIGNAL)  # otherwise a handler that a task has replaced would not be reinstalled
-        faulthandler.register(DUMP_SIGNAL, self.descriptor)
+        """Dump the stacks of all threads to the file whenever `system.DUMP_SIGNAL` arrives."""
+        system.enable_stack_dumps(self.descriptor)
 
     def show(self, job_id: int, stack: str) -> None:
         """Write *stack* as the reply to a `ShowStack` command."""
@@ -96,8 +90,7 @@ class StackFile:
         return stacks
 
     def _read(self) -> str:
-        size = os.fstat(self.descriptor).st_size
-        return os.pread(self.descriptor, size, 0).decode(errors="replace")
+        return system.read_file(self.descriptor).decode(errors="replace")
 
 
 def format_task_stack(frames: Iterable[traceback.FrameSummary]) -> str:

@@ -5,11 +5,11 @@ The child sends a line of JSON about once per second if any attempt has finished
 statistics. While the pipe is full, the counters keep accumulating.
 """
 
-import os
 from contextlib import suppress
 
 from django_pgqueue.core import clock
 from django_pgqueue.core.counters import TaskCounters
+from django_pgqueue.worker import system
 
 SEND_SECONDS = 1.0
 
@@ -42,7 +42,7 @@ class StatsSender:
             self._unsent = b""
         elif self._unsent:
             with suppress(OSError):  # The pipe is full, or the supervisor has died.
-                self._unsent = self._unsent[os.write(self._descriptor, self._unsent) :]
+                self._unsent = self._unsent[system.write_pipe(self._descriptor, self._unsent) :]
 
 
 class StatsReader:
@@ -55,7 +55,7 @@ class StatsReader:
     def read(self) -> TaskCounters:
         """Return the counters that the child has sent since the last call."""
         with suppress(BlockingIOError):
-            while chunk := os.read(self._descriptor, 65_536):
+            while chunk := system.read_pipe(self._descriptor, 65_536):
                 self._partial_line += chunk
         *lines, self._partial_line = self._partial_line.split(b"\n")
         stats = TaskCounters()
@@ -64,4 +64,4 @@ class StatsReader:
         return stats
 
     def close(self) -> None:
-        os.close(self._descriptor)
+        system.close_pipe(self._descriptor)

@@ -1,18 +1,11 @@
-"""Interruptible waits for file descriptors. They use poll(), because select() fails for descriptors above 1,023."""
+"""Interruptible waits for file descriptors."""
 
-import os
-import select
 import weakref
 from collections.abc import Iterable
 from contextlib import suppress
 
-
-def readable(descriptors: Iterable[int], seconds: float) -> list[int]:
-    """Wait up to *seconds* and return those *descriptors* that are readable or closed at the other end."""
-    poll = select.poll()
-    for descriptor in descriptors:
-        poll.register(descriptor, select.POLLIN)
-    return [descriptor for descriptor, _ in poll.poll(seconds * 1_000)]
+from django_pgqueue.core.system import wait_until_ready
+from django_pgqueue.worker import system
 
 
 class Wakeup:
@@ -24,25 +17,23 @@ class Wakeup:
     """
 
     def __init__(self) -> None:
-        self._reader, self.writer = os.pipe()
-        os.set_blocking(self._reader, False)
-        os.set_blocking(self.writer, False)
+        self._reader, self.writer = system.create_pipe()
         self.close = weakref.finalize(self, _close, self._reader, self.writer)
 
     def wake(self) -> None:
         if self.close.alive:
             with suppress(BlockingIOError):  # A full pipe already ends the wait.
-                os.write(self.writer, b"!")
+                system.write_pipe(self.writer, b"!")
 
     def wait(self, seconds: float, descriptors: Iterable[int] = ()) -> list[int]:
         """Wait up to *seconds* for `wake` or for one of *descriptors* to be readable. Return the readable ones."""
-        ready = readable([self._reader, *descriptors], seconds)
+        ready = wait_until_ready([self._reader, *descriptors], seconds)
         if self._reader in ready:
             ready.remove(self._reader)
-            os.read(self._reader, 4096)
+            system.read_pipe(self._reader, 4096)
         return ready
 
 
 def _close(*descriptors: int) -> None:
     for descriptor in descriptors:
-        os.close(descriptor)
+        system.close_pipe(descriptor)

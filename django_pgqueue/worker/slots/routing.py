@@ -1,7 +1,6 @@
 """Pass the calls and asyncio tasks that a task creates to the `AttemptResources` of its attempt."""
 
 import asyncio
-import os
 import socket
 import sys
 import threading
@@ -14,6 +13,7 @@ from typing import Any
 from asgiref.sync import SyncToAsync, ThreadSensitiveContext
 from django.db.backends.signals import connection_created
 
+from django_pgqueue.core.system import register_at_fork
 from django_pgqueue.execution import startup
 from django_pgqueue.execution.current import current_resources
 
@@ -108,4 +108,4 @@ def _reset_after_fork() -> None:
         SyncToAsync.context_to_thread_executor.clear()
 
 
-os.register_at_fork(after_in_child=_reset_after_fork)
+register_at_fork(after_in_child=_reset_after_fork)

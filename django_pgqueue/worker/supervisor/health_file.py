@@ -13,6 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from django_pgqueue.core import clock
+from django_pgqueue.worker.system import unix
 
 logger = logging.getLogger("django_pgqueue")
 
@@ -60,7 +61,7 @@ class HealthFile:
 
     def _touch(self) -> None:
         # In a shared directory such as /tmp, another user could put a link or a pipe in the file's place.
-        descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK, 0o644)
+        descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT | unix.os.O_NOFOLLOW | unix.os.O_NONBLOCK, 0o644)
         try:
             os.utime(descriptor)
         finally:

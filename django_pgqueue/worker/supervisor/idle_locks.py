@@ -24,10 +24,10 @@ from psycopg.pq import DiagnosticField, ExecStatus
 
 from django_pgqueue.core import clock
 from django_pgqueue.core.queues import Queues
+from django_pgqueue.core.system import wait_until_ready
 from django_pgqueue.db import notifications
 from django_pgqueue.db.base import execute, is_lock_conflict
 from django_pgqueue.db.connection import Session, WatchedConnection
-from django_pgqueue.worker.ipc.wakeup import readable
 
 MAX_NAMED_QUEUES = 8  # a worker that serves more takes the lock for all queues
 WAIT_SECONDS = 1.0  # per wait for a lock; the snapshot of a longer wait would hold back vacuum
@@ -158,7 +158,7 @@ class IdleLocks:
         if psycopg.capabilities.has_cancel_safe():
             self._waiting.cancel_safe(timeout=RESPONSE_SECONDS)
         while self.waiting_since:
-            readable(self.descriptors, max(self.wait_deadline - clock.now(), 0.0))
+            wait_until_ready(self.descriptors, max(self.wait_deadline - clock.now(), 0.0))
             self.poll_wait()
 
     def _end_wait(self) -> bool:

@@ -16,6 +16,7 @@ from types import FrameType
 from django_pgqueue.core.stop_requests import StopRequests
 from django_pgqueue.worker.ipc.protocol import STOP_SIGNALS
 from django_pgqueue.worker.ipc.wakeup import Wakeup
+from django_pgqueue.worker.system import CHILD_EXIT_SIGNALS, unix
 
 EXIT_FORCED = 3
 
@@ -41,7 +42,8 @@ class ShutdownSignals(StopRequests):
         for number in STOP_SIGNALS:
             signal.signal(number, self._on_signal)
         # Python writes to the wakeup descriptor only for signals that have a handler.
-        signal.signal(signal.SIGCHLD, lambda number, frame: None)
+        for number in CHILD_EXIT_SIGNALS:
+            signal.signal(number, lambda number, frame: None)
 
     @contextmanager
     def watched(self) -> Iterator[None]:
@@ -49,7 +51,7 @@ class ShutdownSignals(StopRequests):
         if self._wakeup is not None:  # `watch` installed them for the life of the process
             yield
             return
-        before = {number: signal.getsignal(number) for number in (*STOP_SIGNALS, signal.SIGCHLD)}
+        before = {number: signal.getsignal(number) for number in (*STOP_SIGNALS, *CHILD_EXIT_SIGNALS)}
         wakeup_before = signal.set_wakeup_fd(-1)
         self.watch()
         try:
@@ -87,7 +89,7 @@ def reap_orphans(children: Collection[int]) -> None:
     """
     while True:
         try:
-            dead = os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+            dead = unix.os.waitid(unix.os.P_ALL, 0, unix.os.WEXITED | unix.os.WNOHANG | unix.os.WNOWAIT)
         except ChildProcessError:
             return
         # A child is reaped by its `ChildProcess`. The next call then finds the remaining orphans.

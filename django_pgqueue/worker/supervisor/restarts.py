@@ -177,7 +177,7 @@ class ChildManager:
 
         cause = describe_exit(exit_code) if hang is None else hang.reason
         blames_tasks = not child.stop_requested and not has_left_jobs and (hang is None or hang.blames_tasks)
-        hung = child.stack_file.reported()
+        hung = child.hung_tasks()
         self._report(DeadChild(child.owner, child.application_name, held, cause, clock.now(), blames_tasks, hung))
         self._add_stats(child.read_stats())
         child.close()

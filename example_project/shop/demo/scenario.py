@@ -228,7 +228,7 @@ class Demo:
         self._show(LAST_JOB_SQL)
         job = Job.objects.get(pk=last.receipt_id)
         process_id = int(str(job.claimed_by).split(":")[-2])
-        os.kill(process_id, signal.SIGKILL)
+        os.kill(process_id, getattr(signal, "SIGKILL", signal.SIGTERM))  # On Windows, SIGTERM kills.
         self.write(f"Killed process {process_id}. The worker starts a replacement and retries the job, because it")
         self.write("can't know whether the task finished its work:")
         self._wait_for_receipts(worker)

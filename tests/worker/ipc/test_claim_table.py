@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 
 from django_pgqueue.core.outcomes import Claim
-from django_pgqueue.worker.ipc.claim_table import ClaimState, ClaimTable, Vitals, anonymous_file
+from django_pgqueue.worker.ipc.claim_table import ClaimState, ClaimTable, Vitals
+from django_pgqueue.worker.system import anonymous_file
 
 LARGEST = 2**63 - 1
 

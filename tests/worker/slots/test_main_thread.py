@@ -11,7 +11,7 @@ from django_pgqueue.exceptions import TaskTimeout
 from django_pgqueue.execution.soft_timeouts import call_with_soft_timeout
 from django_pgqueue.models import Job, JobAttempt
 from django_pgqueue.worker.slots.stopping.interrupter import Interrupter
-from django_pgqueue.worker.slots.stopping.main_thread import WAKE_SIGNAL, SignalState
+from django_pgqueue.worker.slots.stopping.main_thread import SignalState
 from tests.support.app import process_tasks
 from tests.support.app.process_tasks import ignore_signals_and_sleep
 from tests.support.helpers import row, wait_until
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.django_db(transaction=True)
 @pytest.fixture
 def run_here(make_slots):
     """Return a function that runs actions as jobs in a slot on this thread, and returns the jobs."""
-    before = signal.getsignal(WAKE_SIGNAL)
+    before = signal.getsignal(signal.SIGURG)
     slots = make_slots(1, signal_state=SignalState(), on_deadline=lambda at: interrupter.wake(at))
     interrupter = Interrupter(slots.running)
     interrupter.start()
@@ -38,7 +38,7 @@ def run_here(make_slots):
     run.time_out_soon = lambda: slots.set_deadline(slots.running()[0], time.monotonic() + 0.05)
     yield run
     interrupter.stop()
-    signal.signal(WAKE_SIGNAL, before)
+    signal.signal(signal.SIGURG, before)
 
 
 def sleep():

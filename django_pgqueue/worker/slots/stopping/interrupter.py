@@ -91,7 +91,9 @@ class Interrupter(RestartingThread):
         return self._seconds_to_next_check()
 
     def _seconds_to_next_check(self) -> float | None:
-        return None if self._next_at == inf else max(self._next_at - clock.now(), 0.0)
+        if self._next_at == inf:
+            return None
+        return min(max(self._next_at - clock.now(), 0.0), threading.TIMEOUT_MAX)  # That is 49 days on Windows.
 
     def _next_check_at(self, job: InFlightJob) -> float:
         if job not in self._interrupt_at and self._reason_and_time(job)[0] is not None:

@@ -4,6 +4,9 @@ Signal handling for a child whose only slot is its main thread.
 Only that thread can install signal handlers, and only there does a signal end a blocking call such as ``time.sleep()``.
 `wake` uses this to deliver an interruption. `SignalState` undoes what a task has changed, so that the next job finds
 the worker's handlers and no alarm.
+
+The signal is SIGURG, which programs rarely use. By default it is ignored, so it is harmless whatever a task does to its
+handler.
 """
 
 import _signal  # type: ignore[import-not-found]
@@ -14,10 +17,7 @@ from functools import cache
 from types import FrameType, TracebackType
 from typing import Any
 
-# Programs rarely use this signal, and by default it is ignored. It is harmless whatever a task does to its handler.
-WAKE_SIGNAL = signal.SIGURG
-
-_TIMERS = (signal.ITIMER_REAL, signal.ITIMER_VIRTUAL, signal.ITIMER_PROF)  # alarm() uses the first
+from django_pgqueue.worker.system import unix
 
 _changes: set[object] = set()  # the functions that were called since the last restore
 
@@ -25,7 +25,7 @@ _changes: set[object] = set()  # the functions that were called since the last r
 def wake(thread: int) -> None:
     """If *thread* is the main thread, end its blocking call so that it receives its pending exception."""
     if thread == threading.main_thread().ident:
-        signal.pthread_kill(thread, WAKE_SIGNAL)
+        unix.signal.pthread_kill(thread, unix.signal.SIGURG)
 
 
 def _on_wake(number: int, frame: FrameType | None) -> None:
@@ -48,13 +48,18 @@ class SignalState:
     """
 
     def __init__(self, on_restore: Callable[[], object] = lambda: None) -> None:
-        if not callable(signal.getsignal(WAKE_SIGNAL)):
-            signal.signal(WAKE_SIGNAL, _on_wake)
+        if not callable(signal.getsignal(unix.signal.SIGURG)):
+            signal.signal(unix.signal.SIGURG, _on_wake)
         self._on_restore = on_restore
         self._handlers = {number: signal.getsignal(number) for number in signal.valid_signals()}
-        self._mask = signal.pthread_sigmask(signal.SIG_BLOCK, ())
+        self._mask = unix.signal.pthread_sigmask(unix.signal.SIG_BLOCK, ())
+        timers = (
+            unix.signal.ITIMER_REAL,
+            unix.signal.ITIMER_VIRTUAL,
+            unix.signal.ITIMER_PROF,
+        )  # alarm() uses the first
         # A timer that is already running, such as a profiler's, is left alone.
-        self._idle_timers = [timer for timer in _TIMERS if not any(signal.getitimer(timer))]
+        self._idle_timers = [timer for timer in timers if not any(unix.signal.getitimer(timer))]
         self._wakeup_descriptor = signal.set_wakeup_fd(-1)
         signal.set_wakeup_fd(self._wakeup_descriptor)
         patch_signal_functions()
@@ -62,17 +67,17 @@ class SignalState:
 
     def restore(self) -> None:
         """Undo any changes. This runs after every job, and makes one system call if there are none."""
-        if signal.ITIMER_REAL in self._idle_timers:
-            signal.alarm(0)
+        if unix.signal.ITIMER_REAL in self._idle_timers:
+            unix.signal.alarm(0)
         if not _changes:
             return
         for timer in self._idle_timers:
-            signal.setitimer(timer, 0)
+            unix.signal.setitimer(timer, 0)
         for number, handler in self._handlers.items():
             if signal.getsignal(number) != handler:
                 signal.signal(number, signal.SIG_DFL if handler is None else handler)  # None: not set from Python
         signal.set_wakeup_fd(self._wakeup_descriptor)
-        signal.pthread_sigmask(signal.SIG_SETMASK, self._mask)
+        unix.signal.pthread_sigmask(unix.signal.SIG_SETMASK, self._mask)
         self._on_restore()
         _changes.clear()
 

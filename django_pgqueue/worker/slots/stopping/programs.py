@@ -8,13 +8,11 @@ so the child is replaced afterward. Programs stay in the worker's process group,
 They are looked up just before the exception is sent, so one that starts within those milliseconds can be missed.
 """
 
-import fcntl
 import gc
 import logging
 import os
 import signal
 import subprocess
-import sys
 import threading
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator
@@ -23,7 +21,9 @@ from math import inf
 from pathlib import Path
 from typing import NamedTuple
 
+from django_pgqueue.worker import system
 from django_pgqueue.worker.slots.interruption import frames_of
+from django_pgqueue.worker.system import unix
 
 logger = logging.getLogger("django_pgqueue")
 
@@ -32,7 +32,6 @@ PIPE_BYTES = 1_048_576  # By default, the largest pipe that Linux allows.
 SCAN_SECONDS = 0.5  # For this long, all attempts share one scan of the machine's processes.
 
 _PROC = Path("/proc")
-_TICK = 1 / os.sysconf("SC_CLK_TCK")
 _WAITING_METHODS = ("Popen.wait", "Popen.communicate", "BaseProcess.join")
 _STATE_FIELD, _STARTED_FIELD = 0, 19  # In /proc/…/stat, after the program's name.
 
@@ -90,10 +89,8 @@ class Programs:
 
     def _recent(self, processes: Iterable[Process]) -> set[Process]:
         """Return those of *processes* that were started during the attempt."""
-        if sys.platform != "linux":
-            return set()
-        since = time.clock_gettime(time.CLOCK_BOOTTIME) - (time.monotonic() - self._since) - _TICK
-        return {each for each in processes if each.started * _TICK >= since}
+        since = system.ticks_since_boot(time.monotonic() - self._since) - 1  # Start times are rounded down.
+        return {each for each in processes if each.started >= since}
 
     # ---- ending them
 
@@ -128,7 +125,7 @@ class Programs:
             for process, kill_at in self._kill_at.items():
                 with suppress(OSError):  # It has just exited, or belongs to another user.
                     if kill_at <= now:
-                        os.kill(process.pid, signal.SIGKILL)
+                        os.kill(process.pid, system.KILL_SIGNAL)
                     elif kill_at == inf:
                         self._kill_at[process] = now + TERMINATE_SECONDS
                         self._terminate(process)
@@ -144,13 +141,13 @@ class Programs:
         reader = None
         if any(_pipes(process.pid, [0])):
             with suppress(OSError):
-                reader = os.open(_PROC / f"{process.pid}/fd/0", os.O_RDONLY | os.O_NONBLOCK)
+                reader = os.open(_PROC / f"{process.pid}/fd/0", os.O_RDONLY | unix.os.O_NONBLOCK)
                 self._inputs.callback(os.close, reader)
                 self._close_inputs_at = time.monotonic() + TERMINATE_SECONDS
         os.kill(process.pid, signal.SIGTERM)
         logger.info("Terminating process %s, which an interrupted task started.", process.pid)
         if reader is not None:
-            fcntl.fcntl(reader, fcntl.F_SETPIPE_SZ, PIPE_BYTES)  # Nothing reads, so the buffered data must fit.
+            system.resize_pipe(reader, PIPE_BYTES)  # Nothing reads, so the buffered data must fit.
 
     def close(self) -> None:
         """Call this when the attempt ends."""
@@ -263,7 +260,7 @@ def _pipes(pid: int | str, descriptors: Collection[int]) -> Iterator[str]:
 
 def _unreferenced() -> set[int]:
     """Return the ids of the programs whose ``Popen`` was deleted while they ran."""
-    return {each.pid for each in list(getattr(subprocess, "_active", ()))}
+    return {each.pid for each in list(getattr(subprocess, "_active", None) or ())}
 
 
 def _read(path: str | Path) -> str:

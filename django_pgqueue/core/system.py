@@ -1,0 +1,108 @@
+"""
+What differs between Linux, macOS and Windows in any process. `worker.system` has what only a worker needs.
+
+No other module asks which system it is on. Where a name is defined twice, the branch for Unix documents it.
+"""
+
+import os
+import select
+import signal
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Collection
+from pathlib import Path
+from typing import Any, NoReturn
+
+# ---- signals, time and sockets
+
+if sys.platform != "win32":
+    HANGUP_SIGNAL = signal.SIGHUP
+
+    monotonic = time.monotonic
+
+    def wait_until_ready(
+        descriptors: Collection[int], seconds: float | None, *, or_writable: bool = False
+    ) -> list[int]:
+        """Wait up to *seconds*, and return those *descriptors* that are readable or closed at the other end."""
+        poll = select.poll()  # select() fails for descriptors above 1,023.
+        for descriptor in descriptors:
+            poll.register(descriptor, select.POLLIN | select.POLLOUT if or_writable else select.POLLIN)
+        return [descriptor for descriptor, _ in poll.poll(None if seconds is None else seconds * 1_000)]
+
+    register_at_fork = os.register_at_fork
+
+else:
+    HANGUP_SIGNAL = signal.SIGBREAK  # Ctrl-Break, or the console was closed.
+
+    # Before Python 3.13, time.monotonic() advances only every 16 ms. This clock is also the same in all processes.
+    monotonic = time.perf_counter
+
+    def wait_until_ready(
+        descriptors: Collection[int], seconds: float | None, *, or_writable: bool = False
+    ) -> list[int]:
+        """The *descriptors* must be sockets, and there must be at least one."""
+        readable, writable, failed = select.select(
+            descriptors, descriptors if or_writable else (), descriptors, seconds
+        )
+        return list({*readable, *writable, *failed})
+
+    def register_at_fork(**hooks: Callable[[], Any]) -> None:
+        """Windows can't fork."""
+
+
+def duplicate_socket(descriptor: int) -> socket.socket:
+    """Return a socket for the same connection. On Windows, ``os.dup()`` accepts only files."""
+    return socket.socket(fileno=socket.dup(descriptor))
+
+
+# ---- running a command in a subprocess, as ``runworker --reload`` does
+
+if sys.platform != "win32":
+
+    def request_stop(worker: subprocess.Popen[bytes]) -> None:
+        """Ask a *worker* to stop gracefully. It must also stop at the end of its standard input."""
+        worker.terminate()
+
+    def forward_signal(worker: subprocess.Popen[bytes], number: int) -> None:
+        """Pass a request to stop on to a *worker* that was started with ``start_new_session``."""
+        worker.send_signal(number)
+
+    def signal_this_process(number: int) -> None:
+        """From any thread, have the handler of the signal *number* called."""
+        os.kill(os.getpid(), number)
+
+    def continue_as(command: list[str]) -> NoReturn:
+        """Run *command* in place of this process."""
+        os.execv(command[0], command)
+
+else:
+
+    def request_stop(worker: subprocess.Popen[bytes]) -> None:
+        assert worker.stdin is not None
+        worker.stdin.close()
+
+    def forward_signal(worker: subprocess.Popen[bytes], number: int) -> None:
+        """The worker shares the console, and has had the same Ctrl-C."""
+
+    def signal_this_process(number: int) -> None:
+        signal.raise_signal(number)
+
+    def continue_as(command: list[str]) -> NoReturn:
+        # os.execv() would return to the prompt while the command is running.
+        for number in (signal.SIGINT, signal.SIGBREAK):
+            signal.signal(number, lambda number, frame: None)
+        os._exit(subprocess.call(command))
+
+
+def take_over_stdin() -> int:
+    """
+    Return a descriptor for standard input, and replace that with the null device.
+
+    Subprocesses then can't consume it. On Windows, a pending read would also block every other use of standard input.
+    """
+    descriptor = os.dup(0)  # The duplicate is not inheritable.
+    with Path(os.devnull).open("rb") as devnull:
+        os.dup2(devnull.fileno(), 0)
+    return descriptor
