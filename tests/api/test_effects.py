@@ -17,7 +17,7 @@ from django.utils import timezone
 from django_pgqueue import Fail, aonce, effects, once
 from django_pgqueue.core.outcomes import Claim, Failed, Held, Retried, Snoozed, Succeeded
 from django_pgqueue.db import effects as statements
-from django_pgqueue.exceptions import Hold, TaskTimeout
+from django_pgqueue.exceptions import ClaimLost, Hold, TaskTimeout
 from django_pgqueue.execution import attempt
 from django_pgqueue.models import Effect, Job
 from django_pgqueue.testing import run_jobs
@@ -689,3 +689,29 @@ def test_a_job_with_an_unconfirmed_effect_expires_only_if_it_may_be_repeated(unk
     run_jobs()
 
     assert (row(job_id, "status"), gateway.calls) == ((status,), 1)
+
+
+@pytest.mark.django_db
+def test_an_attempt_that_lost_its_job_reads_results_but_performs_no_effect(caplog):
+    gateway, results = Gateway("paid"), []
+    once("charge", gateway.charge)
+    Effect.objects.create(key="unconfirmed", status="unknown", token="earlier")
+
+    def lose_job_and_go_on():
+        Job.objects.all().delete()
+        results.append(once("charge", gateway.charge))
+        for key in ("unconfirmed", "new"):
+            with pytest.raises(ClaimLost):
+                once(key, gateway.charge, unknown="fail")
+            results.append(key)
+
+    run_attempt(lose_job_and_go_on)
+
+    assert (results, gateway.calls) == (["paid", "unconfirmed", "new"], 1)
+    assert "was started again" not in caplog.text
+
+
+@pytest.mark.django_db
+def test_an_ordinary_error_in_a_transaction_is_not_taken_for_a_refused_write():
+    with transaction.atomic(), pytest.raises(TimeoutError):
+        once("charge", Gateway(TimeoutError("no answer")).charge)

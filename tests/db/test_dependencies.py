@@ -387,6 +387,18 @@ class TestManyDependencies:
         finish(ids[:1])
         assert status(result) == "pending"
 
+    def test_run_waits_for_a_requeued_dead_letter_just_before_an_unfinished_dependency(self):
+        ids = tasks.step.enqueue_many([[]] * WIDE)
+        result = after(ids, "run")
+        finish(ids[:1], "failed")
+        check()
+        assert job(result).dependency_wait["after"] == ids[0]  # so no later window has the failure
+
+        job(ids[0]).requeue()
+        finish(ids[1:])
+
+        assert status(result) == "blocked"
+
     def test_one_job_releases_many(self):
         dependency = tasks.step.enqueue()
         tasks.step.using(depends_on=dependency).enqueue_many([[]] * (checks.WINDOW_ROWS + 1))
@@ -772,5 +784,13 @@ def test_a_job_is_released_if_only_its_last_dependency_finished_during_a_check(m
     monkeypatch.setattr(checks._Batch, "_write", finish_and_write)
     check()
     finish([slow])
+
+    assert status(dependent) == "pending"
+
+
+@pytest.mark.parametrize("cursor", ["text", 2**63])
+def test_an_invalid_cursor_starts_again(cursor):
+    dependent = after(insert("done"))
+    update(dependent.id, dependency_wait={"after": cursor})
 
     assert status(dependent) == "pending"

@@ -16,10 +16,12 @@ from django_pgqueue.db.connection import Session
 from django_pgqueue.models import Job, JobAttempt
 from django_pgqueue.worker.ipc.claim_table import ClaimState
 from django_pgqueue.worker.ipc.protocol import SendTaskFinished
+from django_pgqueue.worker.ipc.stack_file import HungTask
 from django_pgqueue.worker.maintenance import recovery
 from django_pgqueue.worker.maintenance.heartbeat import Heartbeat
 from django_pgqueue.worker.maintenance.loop import MaintenanceThread
 from django_pgqueue.worker.maintenance.recovery import DeadChild, DeadChildren, DeadWorkers, RecoveryAction
+from django_pgqueue.worker.maintenance.routines import Unfinished
 from django_pgqueue.worker.quarantine import Quarantine
 from tests.support.app.tasks import nothing
 from tests.support.app.worker_tasks import segfault
@@ -340,9 +342,11 @@ def test_another_child_signals_the_dead_letters_if_the_first_does_not_take_the_c
     job_id = enqueue(max_attempts=1)
     claim_one()
     expire(job_id, 1)
-    unresponsive, other = FakeChild(), FakeChild()
+    starting, unresponsive, other = FakeChild(), FakeChild(), FakeChild()
+    for child in (unresponsive, other):
+        child.set_vitals(loop_alive_at=1.0)
     unresponsive._send = lambda command: False
-    dead_letters = recovery.DeadLetters(lambda: [unresponsive, other])
+    dead_letters = recovery.DeadLetters(lambda: [starting, unresponsive, other])
     with session.transaction() as connection:
         dead_letters.add(leases.lock_expired(connection, 1))
 
@@ -360,3 +364,30 @@ def warm_up_prefetch():
 
 def wait_until_others_are_done(job_id):
     wait_until(lambda: not Job.objects.exclude(pk=job_id).exclude(status="done").exists(), "the others to be done")
+
+
+def test_a_pass_of_recovery_ends_with_the_first_batch_that_is_not_full(dead_workers):
+    dead_workers.batch.rows = 2
+    for _ in enqueue_jobs(3):
+        expire_lease(claim_one().id)
+
+    assert [isinstance(dead_workers.recover(), Unfinished) for _ in range(2)] == [True, False]
+    assert not Job.objects.filter(status="running").exists()
+
+
+def test_each_hung_job_gets_its_own_stack():
+    child = dead_child()._replace(hung_tasks=[HungTask(1, "hung", "first"), HungTask(2, "hung", "second")])
+
+    assert [child.timeout_error(job_id).traceback for job_id in (1, 2)] == ["first", "second"]
+
+
+@pytest.mark.system
+def test_recovery_is_incomplete_while_a_direct_session_of_the_child_is_idle(dead_children):
+    """Only a pooler keeps idle sessions. On a direct one, a statement may still be on its way."""
+    is_long_idle = "SELECT 1 FROM pg_stat_activity WHERE application_name = %s AND state_change < now() - interval '1s'"
+    child = dead_child()._replace(application_name="pgqueue child idle")
+    with second_connection() as other:
+        sql(other, "SET application_name = 'pgqueue child idle'")
+        wait_until(lambda: here(is_long_idle, [child.application_name]))
+
+        assert not dead_children.recover(child)

@@ -13,6 +13,7 @@ from django_pgqueue.db import schedules as schedule_statements
 from django_pgqueue.db.connection import WatchedConnection
 from django_pgqueue.models import Declaration, Job, Schedule, ScheduleProgress
 from django_pgqueue.worker.child import schedule_sync
+from django_pgqueue.worker.maintenance.scheduler import changes_to
 from tests.support.app import tasks
 from tests.support.app.tasks import add, confirm_order
 from tests.support.helpers import InThread, here, second_connection, sql, wait_until, worker_config
@@ -718,3 +719,57 @@ def test_missed_ticks_make_one_job_even_if_no_key_prevents_more(worker):
         Job.objects.cancel()
 
     assert jobs().count() == 1
+
+
+def test_a_renamed_schedule_starts_in_a_database_that_never_had_the_old_one(worker, releases):
+    worker(declares=releases[1]).work()
+
+    assert active_schedules() == {NEW_NAME: True}
+
+
+def test_a_former_name_that_the_code_uses_again_is_a_separate_schedule(worker, releases):
+    only = worker(declares=releases[0])
+    only.work()
+
+    only.declare(releases[0] | releases[1])
+    only.work()
+
+    assert active_schedules() == {OLD_NAME: True, NEW_NAME: True}
+
+
+@pytest.mark.parametrize(("is_new", "predecessors"), [(True, ["second"]), (False, [])])
+def test_only_a_new_schedule_continues_a_former_one_and_it_prefers_the_active_one(worker, is_new, predecessors):
+    make_schedule(name="second", fingerprint="old")
+    make_schedule(name="first", fingerprint="old", retired_at=now())
+    if not is_new:
+        make_schedule(name="third", fingerprint="old")
+    renames = {("first", "third"), ("second", "third")}
+    declared = declarations.Declarations({("third", "new")}, {"third": "new"}, True, renames)
+
+    changes = changes_to(schedule_statements.states(worker().session.connection, "default"), declared)
+
+    assert [each.name for each in changes.predecessors.values()] == predecessors
+
+
+def test_a_deploy_does_not_make_up_a_run_from_before_the_schedule_was_enabled(worker):
+    only = worker(declares={"sum": definition(add, args=[1, 2])})
+    only.work()
+    make_tick("sum")
+    for on in (False, True):
+        Schedule.objects.get().switch(on=on)
+
+    only.declare({"sum": definition(add, args=[3, 4])})
+    only.work()
+
+    assert not jobs()
+
+
+def test_a_deploy_starts_a_schedule_that_had_no_next_tick(worker):
+    only = worker(declares={"rare": definition()})
+    only.work()
+    ScheduleProgress.objects.update(next_at=None, problem="Unknown time zone.")
+
+    only.declare({"rare": definition(every=RARELY / 2)})
+    only.work()
+
+    assert progress("rare").next_at > now()
