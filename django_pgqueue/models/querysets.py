@@ -373,7 +373,10 @@ class JobQuerySet(QueueQuerySet[M]):
 
 
 def editor_for(
-    changes: Mapping[str, Any] | None, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None, keep_time: bool
+    changes: Mapping[str, Any] | None,
+    args: Sequence[Any] | None,
+    kwargs: Mapping[str, Any] | None,
+    keep_time: bool = False,
 ) -> edits.Editor:
     """Validate the arguments of ``edit_and_requeue()``."""
     max_bytes = {backend.alias: backend.settings.max_json_bytes for backend in our_backends()}
