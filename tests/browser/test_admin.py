@@ -205,7 +205,7 @@ def test_viewer_sees_no_action_buttons(visit):
         expect(page.locator("#content h1")).to_be_visible()
         assert (
             page.locator(
-                "#content :is(button, .pgqueue-button, select[name$=action]):not(.pgqueue-refresh *)"
+                "#content :is(button, .pgqueue-button, select[name$=action]):not(.pgqueue-refresh *, .pgqueue-dates *)"
             ).all_inner_texts()
             == []
         )

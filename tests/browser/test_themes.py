@@ -69,7 +69,7 @@ def test_every_page_is_usable(page, theme, shop, screenshot):
         page.wait_for_load_state()
         screenshot(page, f"{theme}-{name}", 900)
         assert page.evaluate("document.documentElement.scrollWidth") <= WIDTH, name
-        for part in page.locator(".pgqueue-module, .pgqueue-form, .pgqueue-toolbar").all():
+        for part in page.locator(".pgqueue-module, .pgqueue-form:not(.pgqueue-dates), .pgqueue-toolbar").all():
             assert part.bounding_box()["width"] > 400, name
         assert page.evaluate(CLIPPED_BUTTONS) == [], name
         if name in TITLES:
@@ -122,6 +122,11 @@ def test_every_page_is_usable(page, theme, shop, screenshot):
     run_action("requeue", shop.expired)
     assert Job.objects.get(pk=shop.expired.pk).status == "pending"
     show("failed-jobs", f"{LIST}?status=failed")
+    page.locator("summary", has_text="Time of failure").click()
+    page.get_by_label("From", exact=True).fill("2020-01-01")
+    show("dates")
+    click(".pgqueue-dates button")
+    assert page.url.endswith("?status=failed&from=2020-01-01&to=")
     click(".pgqueue-matching [value=requeue]")
     show("confirm")
     assert page.get_by_role("button", name="Requeue jobs").is_visible()
