@@ -1,8 +1,10 @@
 """When a cancelled job runs after it was requeued or edited with *keep_time*."""
 
 import pytest
+from django.db import connection
 
 from django_pgqueue.core.outcomes import Retried, Snoozed
+from django_pgqueue.db import actions
 from django_pgqueue.exceptions import JobKeyHeld
 from django_pgqueue.models import Job
 from django_pgqueue.testing import advance_time, run_jobs
@@ -86,6 +88,14 @@ def test_an_overdue_job_and_a_dead_letter_are_due_now(restore, status, due_in):
 
     assert Job.objects.get().available_at > ago(HOUR / 2)
     assert len(run_jobs()) == 1
+
+
+def test_only_given_jobs_that_are_due_later_and_are_no_retries_count_as_scheduled():
+    later, _not_given = (insert("cancelled", available_at=from_now(HOUR)) for _ in range(2))
+    overdue = insert("cancelled")
+    retry = insert("cancelled", available_at=from_now(HOUR), attempts=1)
+
+    assert actions.scheduled(connection, [later, overdue, retry]) == [later]
 
 
 def test_with_spread_the_later_time_applies():
