@@ -1,5 +1,6 @@
 """Escape stored strings for terminals, logs and shell commands."""
 
+import codecs
 import json
 import shlex
 from typing import Any
@@ -21,9 +22,21 @@ def escape_lines(text: str) -> str:
     return "\n".join(map(escape_line, text.split("\n")))
 
 
-def escaped_json(value: Any, **options: Any) -> str:
-    """Return *value* as an indented JSON document without raw control characters."""
-    return json.dumps(value, ensure_ascii=False, indent=2, **options).translate(_JSON_ESCAPES)
+def encodable(text: str, stream: object) -> str:
+    """Escape the characters of *text* that *stream* can't encode, as when output is redirected on Windows."""
+    encoding = _encoding_of(stream)
+    return text.encode(encoding, "backslashreplace").decode(encoding)
+
+
+def escaped_json(value: Any, stream: object, **options: Any) -> str:
+    """Return *value* as an indented JSON document for *stream*, without raw control characters."""
+    needs_ascii = _encoding_of(stream) != "utf-8"  # Readers of JSON expect UTF-8.
+    return json.dumps(value, ensure_ascii=needs_ascii, indent=2, **options).translate(_JSON_ESCAPES)
+
+
+def _encoding_of(stream: object) -> str:
+    encoding = getattr(stream, "encoding", None)
+    return codecs.lookup(encoding).name if isinstance(encoding, str) else "utf-8"
 
 
 def short_repr(value: object) -> str:

@@ -7,7 +7,7 @@ from typing import Any
 from django.core.management.base import BaseCommand, CommandParser, no_translations
 
 from django_pgqueue.core.parsing import parse_duration
-from django_pgqueue.core.text import escape_line, escaped_json
+from django_pgqueue.core.text import encodable, escape_line, escaped_json
 from django_pgqueue.monitoring import health
 
 from ..arguments import add_option, check_queues, get_backend, parsed_by, served_queue_names
@@ -63,9 +63,10 @@ class Command(BaseCommand):
         is_healthy = all(check.ok for check in checks)
         if options["json"]:
             document = {"ok": is_healthy, "checks": [check._asdict() for check in checks]}
-            self.stdout.write(escaped_json(document))
+            self.stdout.write(escaped_json(document, self.stdout))
         else:
             for check in checks:
-                self.stdout.write(f"{'ok' if check.ok else 'FAILED':<7} {check.name:<9} {escape_line(check.message)}")
+                message = encodable(escape_line(check.message), self.stdout)
+                self.stdout.write(f"{'ok' if check.ok else 'FAILED':<7} {check.name:<9} {message}")
         if not is_healthy:
             raise SystemExit(1)

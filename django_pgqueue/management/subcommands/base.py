@@ -12,7 +12,7 @@ from django.db.models import QuerySet
 
 from django_pgqueue.backend import PgQueueBackend
 from django_pgqueue.core.parsing import parse_integer
-from django_pgqueue.core.text import escape_line, escape_lines, escaped_json
+from django_pgqueue.core.text import encodable, escape_line, escape_lines, escaped_json
 from django_pgqueue.models import Job
 from django_pgqueue.models.querysets import JobQuerySet
 
@@ -62,10 +62,10 @@ class Invocation:
 
     def print(self, text: str, *, multiline: bool = False) -> None:
         """Print *text* with its control characters escaped."""
-        self.stdout.write(escape_lines(text) if multiline else escape_line(text))
+        self.stdout.write(encodable(escape_lines(text) if multiline else escape_line(text), self.stdout))
 
     def print_json(self, value: Any) -> None:
-        self.stdout.write(escaped_json(value, cls=DjangoJSONEncoder))
+        self.stdout.write(escaped_json(value, self.stdout, cls=DjangoJSONEncoder))
 
     def print_rows(self, rows: list[dict[str, Any]], empty_message: str = "", *, multiline: bool = False) -> None:
         """Print the ``text`` of each row, or all rows as JSON."""
@@ -77,7 +77,7 @@ class Invocation:
 
     def note(self, text: str) -> None:
         """Print a remark that is not part of the result, on standard error."""
-        self.stderr.write(escape_line(text))
+        self.stderr.write(encodable(escape_line(text), self.stderr))
 
 
 def add_subcommand(
