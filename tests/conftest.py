@@ -12,6 +12,8 @@ pytest.register_assert_rewrite(
     "tests.support.dispatchers", "tests.support.keys_machine", "tests.support.old_workers", "tests.support.rows"
 )
 
+collect_ignore = ["windows"]  # A separate suite, which runs in a Windows interpreter.
+
 # Their system tests depend on the version of PostgreSQL or Django, or start children in different ways.
 VERSION_TESTS = (
     "tests/db/",
@@ -19,6 +21,7 @@ VERSION_TESTS = (
     "tests/integrations/test_database_tools.py",
     "tests/upgrade/test_migrations.py",
 )
+ONLY_ON_LINUX = pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
 
 
 def pytest_addoption(parser) -> None:
@@ -39,6 +42,8 @@ def pytest_configure() -> None:
 def pytest_itemcollected(item) -> None:
     if item.nodeid.startswith(VERSION_TESTS):
         item.add_marker("versions")
+    if item.get_closest_marker("linux"):
+        item.add_marker(ONLY_ON_LINUX)
     if "start_worker" in item.fixturenames:
         item.add_marker("worker")
         if not item.get_closest_marker("guarantee"):

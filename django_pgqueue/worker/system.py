@@ -268,32 +268,36 @@ def open_file_limit() -> float:
 def resident_megabytes() -> float:
     """Return this process's resident memory. Without ``/proc``, return its peak, and on Windows 0."""
     if sys.platform != "win32":
-        try:
+        with suppress(OSError, ValueError):
             pages = int(Path("/proc/self/statm").read_text().split()[1])
-        except (OSError, ValueError):
-            unit = 1 if sys.platform == "darwin" else 1_024  # macOS reports bytes, other systems kilobytes
-            return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * unit / MEGABYTE
-        return pages * resource.getpagesize() / MEGABYTE
+            return pages * resource.getpagesize() / MEGABYTE
+        unit = 1 if os.uname().sysname == "Darwin" else 1_024  # That kernel reports bytes, and others kilobytes.
+        return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * unit / MEGABYTE
     return 0.0
 
 
 # ---- Linux only
 
+if sys.platform == "linux":
 
-def prctl(option: int, value: int) -> bool:
-    """Set a process *option*, and return whether the system supports it."""
-    if sys.platform != "linux":
-        return False
-    return bool(ctypes.CDLL(None).prctl(option, *map(ctypes.c_ulong, (value, 0, 0, 0))) == 0)
+    def prctl(option: int, value: int) -> bool:
+        """Set a process *option*, and return whether the system supports it."""
+        return bool(ctypes.CDLL(None).prctl(option, *map(ctypes.c_ulong, (value, 0, 0, 0))) == 0)
 
+    def ticks_since_boot(seconds_ago: float) -> float:
+        """Return a past time in the unit of the start times in ``/proc``."""
+        return (time.clock_gettime(time.CLOCK_BOOTTIME) - seconds_ago) * os.sysconf("SC_CLK_TCK")
 
-def ticks_since_boot(seconds_ago: float) -> float:
-    """Return a past time in the unit of the start times in ``/proc``. Elsewhere, no process has started since."""
-    if sys.platform != "linux":
-        return inf
-    return (time.clock_gettime(time.CLOCK_BOOTTIME) - seconds_ago) * os.sysconf("SC_CLK_TCK")
-
-
-def resize_pipe(descriptor: int, size: int) -> None:
-    if sys.platform == "linux":
+    def resize_pipe(descriptor: int, size: int) -> None:
         fcntl.fcntl(descriptor, fcntl.F_SETPIPE_SZ, size)
+
+else:
+
+    def prctl(option: int, value: int) -> bool:
+        return False
+
+    def ticks_since_boot(seconds_ago: float) -> float:
+        return inf  # No process counts as started since then.
+
+    def resize_pipe(descriptor: int, size: int) -> None:
+        """Pipes have a fixed size."""

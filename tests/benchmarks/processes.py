@@ -11,6 +11,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+from tests.support.process_groups import signal_group
+
 from .environments import ROOT
 
 TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
@@ -67,8 +69,7 @@ class Workers:
         for process in self.processes:
             with suppress(subprocess.TimeoutExpired):
                 process.wait(max(deadline - time.monotonic(), 0.1))
-            with suppress(ProcessLookupError):
-                os.killpg(process.pid, signal.SIGKILL)
+            signal_group(process.pid, signal.SIGKILL)
             process.wait()
 
 

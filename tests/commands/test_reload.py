@@ -6,7 +6,6 @@ import signal
 import subprocess
 import sys
 import time
-from contextlib import suppress
 
 import pytest
 from django.db import connection
@@ -15,6 +14,7 @@ from django_pgqueue.management.reloader import Watcher
 from tests.settings import database_url
 from tests.support.documents import ROOT
 from tests.support.helpers import PATIENCE_SECONDS, enqueue, row, wait_until
+from tests.support.process_groups import signal_group
 from tests.support.workers import children_of, is_alive, wait_for_status
 
 MANAGE = (
@@ -103,8 +103,7 @@ def project(tmp_path):
     yield project
     if project.process is not None and project.process.poll() is None:
         for worker in children_of(project.process.pid):
-            with suppress(ProcessLookupError):
-                os.killpg(worker, signal.SIGKILL)
+            signal_group(worker, signal.SIGKILL)
         project.process.kill()
         project.process.wait()
 

@@ -6,7 +6,7 @@ import re
 import subprocess
 import sys
 import time
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from signal import SIGKILL
 
 import pytest
@@ -19,6 +19,7 @@ from tests.settings import database_url
 from tests.support.app.models import Mark
 from tests.support.helpers import PATIENCE_SECONDS, wait_until
 from tests.support.packages import programs_with
+from tests.support.process_groups import signal_group
 from tests.support.proxy import Proxy
 from tests.support.releases import RELEASES, extract_package
 from tests.support.workers import (
@@ -77,8 +78,7 @@ def celerys_own_worker(log, **more):
     try:
         yield
     finally:
-        with suppress(ProcessLookupError):
-            os.killpg(worker.pid, SIGKILL)
+        signal_group(worker.pid, SIGKILL)
         worker.wait()
 
 

@@ -85,6 +85,7 @@ def run_once(server, tmp_path, benchmark, variant):
     return result
 
 
+@pytest.mark.linux
 def test_celery_is_skipped_without_redis(server, tmp_path, monkeypatch, capsys):
     monkeypatch.setenv("PATH", "")
 

@@ -14,6 +14,8 @@ from typing import Any
 import kombu
 from kombu.exceptions import OperationalError
 
+from .process_groups import signal_group
+
 # Debian's wrappers in /usr/sbin switch users and ignore the environment.
 PROGRAMS = Path(os.environ.get("RABBITMQ_PROGRAMS", "/usr/lib/rabbitmq/bin"))
 PATIENCE_SECONDS = 240
@@ -82,8 +84,7 @@ class Rabbit:
 
     def close(self) -> None:
         for process in (self._server, self._mapper):
-            with suppress(ProcessLookupError):
-                os.killpg(process.pid, signal.SIGKILL)
+            signal_group(process.pid, signal.SIGKILL)
             process.wait(PATIENCE_SECONDS)
 
     @contextmanager

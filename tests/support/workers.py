@@ -23,8 +23,10 @@ from .app.models import Mark
 from .app.worker_tasks import write_after_reading
 from .forks import ForkedProcess
 from .helpers import PATIENCE_SECONDS, expire_lease, here, new_job, row, second_connection, wait_until
+from .process_groups import signal_group
 
 ROOT = Path(__file__).resolve().parent.parent.parent
+HAS_PROC = sys.platform == "linux"
 
 
 # Environments for `start_worker`. The lease stays long, because a short one also shortens the worker's statement
@@ -115,8 +117,7 @@ class RunningWorker:
     def kill_all(self) -> None:
         """Kill the whole process tree at once, like a power failure."""
         self.process.kill()
-        with suppress(ProcessLookupError):  # it may not have created its group yet
-            os.killpg(self.process.pid, SIGKILL)
+        signal_group(self.process.pid, SIGKILL)  # it may not have created its group yet
         self.process.wait(PATIENCE_SECONDS)
 
 
@@ -169,6 +170,8 @@ def worker_class_for(environment: dict[str, str]) -> type[RunningWorker]:
 
 
 def children_of(pid: int) -> list[int]:
+    if not HAS_PROC:
+        return [int(child) for child in subprocess.run(["pgrep", "-P", str(pid)], capture_output=True).stdout.split()]
     return [int(child) for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
 
 
@@ -178,6 +181,9 @@ def is_alive(pid: int) -> bool:
     except ProcessLookupError:
         return False
     # An unreaped zombie counts as dead.
+    if not HAS_PROC:
+        state = subprocess.run(["ps", "-o", "stat=", "-p", str(pid)], capture_output=True, text=True).stdout.strip()
+        return state[:1] not in ("", "Z")
     return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
 
 

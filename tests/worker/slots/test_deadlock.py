@@ -17,9 +17,7 @@ from django_pgqueue.worker.slots.stopping import deadlock
 from django_pgqueue.worker.slots.stopping.deadlock import DeadlockDetector
 from tests.support.helpers import PATIENCE_SECONDS, wait_until
 
-pytestmark = pytest.mark.skipif(
-    not Path("/proc/self/task").exists(), reason="only Linux reports what a thread waits for"
-)
+pytestmark = pytest.mark.linux
 
 GRACE = 25.0
 JOB = SimpleNamespace(call=None, row=SimpleNamespace(id=1, task_path="app.tasks.some"))

@@ -308,6 +308,7 @@ def test_idle_threads_and_cache_clients_are_given_up(make_slots):
 
 @pytest.mark.filterwarnings("ignore::ResourceWarning", "ignore::pytest.PytestUnraisableExceptionWarning")
 @pytest.mark.parametrize("how", ["wait", "poll"])
+@pytest.mark.linux
 def test_only_the_programs_of_the_interrupted_attempt_are_ended(make_slots, tmp_path, request, how):
     slots, shared, started = make_slots(1), [], threading.Event()
     script = "trap 'touch terminated; exit' TERM; echo; sleep 600 & wait"

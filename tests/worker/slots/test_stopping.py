@@ -142,6 +142,7 @@ def test_a_terminated_session_raises_the_interruption(make_slots, handler, monke
 
 
 @pytest.mark.parametrize("route", COMMON_ROUTES)
+@pytest.mark.linux
 def test_an_ended_program_raises_the_interruption_and_makes_the_child_suspect(make_slots, handler, route):
     slots = make_slots(2)
     job = submit_on(slots, route, handler()(run_a_program))
@@ -155,6 +156,7 @@ def test_an_ended_program_raises_the_interruption_and_makes_the_child_suspect(ma
 
 @pytest.mark.parametrize("route", ["direct", "own pool", "to_thread"])
 @pytest.mark.parametrize("function", [count_lines, partial(once, "export", count_lines)], ids=["result", "effect"])
+@pytest.mark.linux
 def test_output_that_was_cut_off_is_not_stored(make_slots, route, function):
     job = submit_on(make_slots(2), route, function)
     finder = programs.Programs(STARTED_AT, print)
@@ -169,6 +171,7 @@ def test_output_that_was_cut_off_is_not_stored(make_slots, route, function):
     assert not Effect.objects.exclude(status="unknown").exists()
 
 
+@pytest.mark.linux
 def test_a_thread_that_reads_from_the_task_s_program_is_interrupted_too(make_slots, handler):
     def work():
         program = subprocess.Popen(["sleep", "600"], stdout=subprocess.PIPE)
@@ -235,6 +238,7 @@ def test_a_coroutine_whose_call_is_stopped_gets_cancelled_error(make_slots):
 
 
 @pytest.mark.parametrize("route", ["direct", "async_to_sync"])
+@pytest.mark.linux
 def test_a_task_that_catches_its_interruption_still_succeeds(make_slots, handler, route, caplog):
     def work():
         with suppress(TaskTimeout):
@@ -250,6 +254,7 @@ def test_a_task_that_catches_its_interruption_still_succeeds(make_slots, handler
     assert "succeeds because its task returned" in caplog.text
 
 
+@pytest.mark.linux
 def test_a_program_is_left_running_if_no_exception_can_be_sent(make_slots, handler):
     started = []
 
@@ -656,6 +661,7 @@ def test_a_task_in_an_asyncio_task_of_its_middleware_does_not_wait_for_itself():
 
 
 @pytest.mark.parametrize("route", ["direct", "to_thread"])
+@pytest.mark.linux
 def test_closing_the_input_of_an_ended_program_does_not_replace_the_interruption(
     make_slots, handler, monkeypatch, route
 ):
@@ -697,6 +703,7 @@ def test_a_soft_timeout_leaves_the_cleanup_after_an_interruption_alone(make_slot
     assert seen
 
 
+@pytest.mark.linux
 def test_a_second_interruption_remembers_the_programs_of_the_first(make_slots):
     orphans, is_cleaning = [], threading.Event()
 
@@ -749,6 +756,7 @@ def test_a_timeout_counts_if_the_child_exits_before_writing_it(make_slots, times
 # ---- cost
 
 
+@pytest.mark.linux
 def test_timeouts_share_one_scan_of_the_machine_s_processes(make_slots, monkeypatch):
     slots, handlers, read, paths = make_slots(3), [Handler() for _ in range(3)], programs._read, []
     jobs = [submit(slots, each()(run_a_program)) for each in handlers]

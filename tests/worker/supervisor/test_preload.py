@@ -27,7 +27,7 @@ from tests.support.workers import FirstProcess, barrier, is_alive, wait_for_mark
 
 pytestmark = [
     pytest.mark.django_db(transaction=True),
-    pytest.mark.skipif(sys.platform != "linux", reason="preloading requires Linux"),
+    pytest.mark.linux,
 ]
 
 PROJECT = """
