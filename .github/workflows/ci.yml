@@ -1,4 +1,4 @@
-# Every check is a stage of .ci/run, so that it can be repeated on any machine.
+# Every check on Linux is a stage of .ci/run, so that it can be repeated on any machine.
 name: CI
 
 on:
@@ -29,7 +29,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stage: [lint, docs, demo, test, django60, django52, lowest, chaos, system, prerelease]
+        stage: [lint, docs, demo, test, django60, django52, lowest, chaos, system, windows, prerelease]
         exclude:
           # Another project's pre-release must not block a change, so only weekly and manual runs include them.
           - stage: ${{ (github.event_name == 'push' || github.event_name == 'pull_request') && 'prerelease' || '' }}
@@ -45,3 +45,35 @@ jobs:
         with:
           init-shell: none
       - run: .ci/run ${{ matrix.stage }}
+
+  macos:
+    runs-on: macos-latest
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.14"
+      - run: make demo
+      - run: make test
+
+  native-windows:
+    runs-on: windows-latest
+    timeout-minutes: 20
+    env: # The PostgreSQL server of the runner's image
+      PGHOST: 127.0.0.1
+      PGUSER: postgres
+      PGPASSWORD: root
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.14"
+      - run: Get-Service postgresql* | Set-Service -StartupType Manual -PassThru | Start-Service
+      - run: python -m venv .venv
+      - run: .venv/Scripts/python -m pip install ".[celery]" "psycopg[binary]" pytest
+      - run: .venv/Scripts/python -P -m pytest -ra tests/windows

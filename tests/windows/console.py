@@ -1,0 +1,55 @@
+"""Run ``manage.py`` in a console of its own, as a developer does."""
+
+import subprocess
+import sys
+import time
+
+PATIENCE_SECONDS = 90
+
+# A process can press a key only in the console that it is attached to.
+PRESS = """
+import ctypes, os, signal, sys
+kernel = ctypes.windll.kernel32
+kernel.FreeConsole()
+assert kernel.AttachConsole(int(sys.argv[1])), ctypes.WinError()
+kernel.SetConsoleCtrlHandler(None, True)
+os.kill(0, signal.CTRL_C_EVENT)
+"""
+
+
+def wait_until(condition):
+    until = time.monotonic() + PATIENCE_SECONDS
+    while not (result := condition()):
+        assert time.monotonic() < until, "It didn't happen in time."
+        time.sleep(0.05)
+    return result
+
+
+class Command:
+    """A running command in the folder *site*, whose output is redirected to *log_file*."""
+
+    def __init__(self, site, log_file, arguments):
+        self._log_file = log_file
+        with log_file.open("wb") as output:
+            self.process = subprocess.Popen(
+                [sys.executable, "manage.py", *arguments],
+                cwd=site,
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=subprocess.STDOUT,
+                creationflags=subprocess.CREATE_NO_WINDOW,
+            )
+
+    @property
+    def log(self):
+        return self._log_file.read_text("cp1252")
+
+    def wait_for(self, text, count=1):
+        wait_until(lambda: self.log.count(text) >= count or self.process.poll() is not None)
+        assert self.log.count(text) >= count
+
+    def wait(self):
+        return self.process.wait(PATIENCE_SECONDS)
+
+    def press_ctrl_c(self):
+        subprocess.run([sys.executable, "-c", PRESS, str(self.process.pid)], check=True)

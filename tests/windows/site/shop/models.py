@@ -1,0 +1,1 @@
+VERSION = 1  # The test of --reload changes this.
