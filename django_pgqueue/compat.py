@@ -5,6 +5,7 @@ No other module of the package imports either one directly. This one also has sm
 """
 
 import logging
+import re
 import sys
 from collections.abc import Callable, Iterator
 from importlib import import_module
@@ -52,9 +53,11 @@ else:
 
 _SIGNALS = import_module(f"{_FRAMEWORK}.signals")
 FRAMEWORK_LOGGER: str = _SIGNALS.logger.name
+FRAMEWORK_FAILURE = re.compile(r"Task id=(?P<job_id>\d+) path=(?P<task_path>.*) state=FAILED")  # its log message
 _OWN_RECEIVERS = frozenset(id(value) for value in vars(_SIGNALS).values() if callable(value))
 
 __all__ = [
+    "FRAMEWORK_FAILURE",
     "FRAMEWORK_LOGGER",
     "TASK_REFRESH_ATTRS",
     "BaseTaskBackend",

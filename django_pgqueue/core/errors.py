@@ -93,7 +93,8 @@ def clear_frames(error: BaseException) -> None:
             continue
         seen.add(id(current))
         pending += [_get_cause(current), _get_context(current), *group_members(current)]
-        for frame, _line in traceback.walk_tb(get_traceback(current)):
+        # Innermost first. An email may be reading them, and an outer frame says which variables are sensitive.
+        for frame, _line in reversed(list(traceback.walk_tb(get_traceback(current)))):
             # Only finished frames are tracked. Before Python 3.13, clearing a suspended one would close its coroutine.
             if gc.is_tracked(frame):
                 frame.clear()

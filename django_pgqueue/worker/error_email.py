@@ -7,19 +7,16 @@ trackers would get it a second time, and an exception would be reported unmasked
 """
 
 import logging
-import re
 from typing import Any
 
 from django.utils.log import AdminEmailHandler
 
-from django_pgqueue.compat import FRAMEWORK_LOGGER
+from django_pgqueue.compat import FRAMEWORK_FAILURE, FRAMEWORK_LOGGER
 from django_pgqueue.core.text import escape_lines
 from django_pgqueue.models import JobAttempt
 from django_pgqueue.models.calls import calls_by_id
 
 from .logs import handlers_of
-
-FRAMEWORK_MESSAGE = re.compile(r"Task id=(?P<job_id>\d+) path=.* state=FAILED")
 
 
 def include_tracebacks(database: str) -> None:
@@ -41,12 +38,12 @@ def _with_traceback(reporter_class: Any, database: str) -> type:
     class Reporter(reporter_class):
         def __init__(self, request: Any, exc_type: Any, exc_value: Any, *args: Any, **kwargs: Any) -> None:
             # For a record without an exception, the handler passes the message as exc_value.
-            if isinstance(exc_value, str) and (found := FRAMEWORK_MESSAGE.fullmatch(exc_value)):
+            if isinstance(exc_value, str) and (found := FRAMEWORK_FAILURE.match(exc_value)):
                 exc_value += f"\n\n{_masked_traceback(database, int(found['job_id']))}"
             super().__init__(request, exc_type, exc_value, *args, **kwargs)
 
         def get_traceback_frames(self) -> list[Any]:
-            if isinstance(self.exc_value, str) and FRAMEWORK_MESSAGE.match(self.exc_value):
+            if isinstance(self.exc_value, str) and FRAMEWORK_FAILURE.match(self.exc_value):
                 return []  # Django would add a second traceback that says only "None"
             return super().get_traceback_frames()
 

@@ -222,7 +222,7 @@ class TestRenaming:
 
 def test_logging_formatter_handles_records_with_and_without_a_job(caplog):
     settings = {}
-    for block in blocks(DOCS / "howto" / "logging.md", "python"):
+    for block in blocks(DOCS / "howto" / "logging.md", "python")[:2]:
         exec(compile(block.text, block.place, "exec"), settings)
     configurator = logging.config.DictConfigurator(settings["LOGGING"])
     formatter = configurator.configure_formatter(configurator.config["formatters"]["plain"])

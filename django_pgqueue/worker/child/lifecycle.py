@@ -27,6 +27,7 @@ from django_pgqueue.worker.claiming.claimer import Claimer
 from django_pgqueue.worker.claiming.owner_names import OwnerNames
 from django_pgqueue.worker.claiming.prefetch import Prefetch
 from django_pgqueue.worker.config import WorkerConfig
+from django_pgqueue.worker.dead_letter_mail import sending_in_background
 from django_pgqueue.worker.ipc import protocol
 from django_pgqueue.worker.ipc.claim_table import ClaimTable
 from django_pgqueue.worker.ipc.stack_file import StackFile
@@ -145,7 +146,7 @@ class Child:
 
     def run(self) -> int:
         """Run until stopped or, in burst mode, until no job is due. Return the exit code."""
-        with self._reporter.log.writing(self._may_wait):
+        with sending_in_background(self._may_wait), self._reporter.log.writing(self._may_wait):
             self._on_watchdog_tick()
             for component in (self._watchdog, self._slots, self._interrupter, self._reporter, self._commands):
                 component.start()
@@ -349,6 +350,8 @@ class Child:
         return protocol.EXIT_RETIRED if needs_replacement and not self.loop.is_stopping else 0
 
     def _may_wait(self) -> bool:
-        """Whether shutdown may keep waiting for signal receivers and log handlers. Also shows the loop is not hung."""
+        """Whether shutdown may keep waiting for receivers, log handlers and email. Also shows the loop is not hung."""
+        if self.loop.is_retiring:
+            self.loop.status.send(protocol.RETIRING)  # The child of a burst hasn't said so yet.
         self._claim_table.set_vitals(loop_alive_at=clock.now())
         return clock.now() < self._stop_by

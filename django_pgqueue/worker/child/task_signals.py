@@ -4,13 +4,14 @@ Log committed outcomes and send ``task_finished`` for them.
 Receivers are project code and may be slow, so they run on their own thread and delay neither the control loop nor the
 log. Pending calls are kept in memory, and the child stops claiming while they are backlogged.
 
-A receiver that never returns must not stop the queue. Django's own can email ADMINS through an unresponsive server.
-Once a receiver counts as hung, the child resumes claiming, and outcomes beyond the backlog are only logged.
+A receiver that never returns must not stop the queue. Once it counts as hung, the child resumes claiming, and outcomes
+beyond the backlog are only logged. Email to ADMINS has another thread; see `dead_letter_mail`.
 """
 
 import logging
 from collections.abc import Callable, Iterator, Sequence
 
+from django_pgqueue.core import clock
 from django_pgqueue.core.errors import clear_frames
 from django_pgqueue.core.outcomes import Outcome
 from django_pgqueue.execution import attempt
@@ -20,6 +21,8 @@ from django_pgqueue.worker.logs import LogWriter
 from django_pgqueue.worker.threads import Call, CallThread
 
 logger = logging.getLogger("django_pgqueue")
+
+BACKLOG_WARNING_SECONDS = 60.0  # between two warnings
 
 Completion = tuple[FinishedAttempt, Outcome]
 
@@ -32,6 +35,7 @@ class OutcomeReporter:
         self.log = LogWriter()
         self._receivers = CallThread("pgqueue-signals", _log_error)
         self._has_warned = False
+        self._warn_of_backlog_at = 0.0  # monotonic
 
     @property
     def is_backlogged(self) -> bool:
@@ -46,13 +50,20 @@ class OutcomeReporter:
         if self._receivers.is_hung and not self._has_warned:
             self._has_warned = True
             logger.warning(
-                "A task_finished receiver has been running for more than %.0f s. It may be Django's own, which logs "
-                "failed tasks and can send email. Until it returns, further signals may be dropped.",
+                "A task_finished receiver has been running for more than %.0f s. Until it returns, further signals "
+                "may be dropped.",
                 threads.HUNG_AFTER_SECONDS,
             )
         counted = [(*completion, iter(range(2))) for completion in completions]
         self.log.call((_report, *each, attempt.log) for each in counted)
         self._receivers.add((_report, *each, attempt.send_task_finished) for each in counted)
+        if self._receivers.is_backlogged and not self._receivers.is_hung and clock.now() >= self._warn_of_backlog_at:
+            self._warn_of_backlog_at = clock.now() + BACKLOG_WARNING_SECONDS
+            logger.warning(
+                "The receivers of task_finished are %d signals behind, so this process claims no jobs until they "
+                "catch up. Move slow work from receivers and log handlers into tasks.",
+                threads.BACKLOG_THRESHOLD,
+            )
 
     def discard(self, error: BaseException) -> None:
         """Free the local variables of an attempt that is not reported. That may run the project's finalizers."""

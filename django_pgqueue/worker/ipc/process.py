@@ -112,7 +112,13 @@ class ChildProcess:
     """
 
     def __init__(
-        self, config: WorkerConfig, name: str, drain_requested_at: float = 0.0, launcher: Launcher | None = None
+        self,
+        config: WorkerConfig,
+        name: str,
+        drain_requested_at: float = 0.0,
+        launcher: Launcher | None = None,
+        *,
+        claims_jobs: bool = True,
     ) -> None:
         token = secrets.token_hex(4)
         self.application_name = f"pgqueue child {os.getpid()} {token}"
@@ -123,6 +129,8 @@ class ChildProcess:
         self._is_closed = False
         self._claim_table = ClaimTable.create(max_claims(config.concurrency))
         self._claim_table.set_vitals(drain_requested_at=drain_requested_at, maintained_at=inf if config.burst else 0.0)
+        if not claims_jobs:
+            self._claim_table.set_vitals(claims_until=clock.now())
         self.stack_file = StackFile.create()
         self.status_pipe, status_writer = system.create_pipe()
         wake_reader, self._wake_pipe = system.create_pipe()

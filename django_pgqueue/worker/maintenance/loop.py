@@ -89,7 +89,7 @@ class MaintenanceThread(RestartingThread):
         self._loop_ok_at = clock.now()
 
         self.stats_writer = StatsWriter(self.session)
-        self._dead_letters = DeadLetters(children)
+        self.dead_letters = DeadLetters(children, is_burst=config.burst)
         self._heartbeat = Heartbeat(config, self.session, children)
         unrecoverable = Quarantine("recovered")
         self._dead_children = DeadChildren(config, self.session, unrecoverable, self._record_failures)
@@ -114,7 +114,6 @@ class MaintenanceThread(RestartingThread):
         self._checking = Routine("claim check", self._check_claims)
         self._recovering = Routine("child recovery", self._dead_children.recover_next)
         self._reporting = Routine("worker report", self._report_worker)
-        self._signalling = Routine("dead letter signals", self._dead_letters.send)
         # The order applies when several are due at the same time, as they are at the start.
         self._routines = [
             self._renewing,
@@ -124,7 +123,7 @@ class MaintenanceThread(RestartingThread):
             Routine("pause poll", self._watch_pauses, is_optional=True),
             Routine("recovery", self._dead_workers.recover, self._dead_workers.batch),
             self._reporting,
-            self._signalling,
+            Routine("dead letter signals", self.dead_letters.send),
             Routine("expiry", self._expirer.expire, self._expirer.batch),
             Routine("pruning", pruner.prune, pruner.batch),
             Routine("effect pruning", effect_pruner.prune, effect_pruner.batch, is_optional=True),
@@ -257,10 +256,7 @@ class MaintenanceThread(RestartingThread):
     def _record_failures(self, jobs: Sequence[Running]) -> None:
         """Count the attempts of *jobs*, which failed with their process, and queue signals for the dead letters."""
         self.stats_writer.add_lost(jobs)
-        self._dead_letters.add(jobs)
-        if self._unfinished:  # A burst must have the signals sent before its children exit.
-            self._unfinished.add(self._signalling)
-            self._signalling.next_at = 0.0
+        self.dead_letters.add(jobs)
 
     def _watch_pauses(self) -> float:
         pause = self._pause_watcher.poll()

@@ -59,6 +59,7 @@ CONFIRMED_BATCHES = 20  # This many batches of expired leases share one wait of 
 BURST_PATIENCE_SECONDS = 600.0  # a burst recovers leases that expired this long ago without waiting for reconnects
 FULL_SCAN_SECONDS = 60.0  # between scans of all leases; other scans read only recently expired ones
 DEAD_LETTER_INTERVAL_SECONDS = 2.0
+BURST_DEAD_LETTER_SECONDS = 30.0  # a short burst sends them at its end, where the next crash can't lose them
 MAX_WAITING_DEAD_LETTERS = 1_000  # kept while no child is alive
 
 TIMEOUT_TEXT = "The task exceeded its timeout and could only be stopped by ending its process."
@@ -363,24 +364,27 @@ class DeadLetters:
     Have a child send ``task_finished`` for the dead letters that recovery creates.
 
     The signal's receivers are project code, which may be slow and must not delay the heartbeat. *children* returns the
-    live child processes.
+    live child processes. What is still *waiting* when the worker exits is left to `supervisor.last_signals`.
     """
 
-    def __init__(self, children: Callable[[], list[ChildProcess]]) -> None:
+    def __init__(self, children: Callable[[], list[ChildProcess]], *, is_burst: bool = False) -> None:
+        self._is_burst = is_burst
         self._children = children
-        self._waiting: deque[int] = deque(maxlen=MAX_WAITING_DEAD_LETTERS)  # job ids
+        self.waiting: deque[int] = deque(maxlen=MAX_WAITING_DEAD_LETTERS)  # job ids
 
     def add(self, jobs: Iterable[Running]) -> None:
         """Queue a signal for each of *jobs* that has no attempts left."""
-        self._waiting.extend(job.id for job in jobs if not job.has_attempts_left)
+        self.waiting.extend(job.id for job in jobs if not job.has_attempts_left)
 
     def send(self) -> float:
         """Pass the queued jobs to a child that is accepting work. Return the seconds until the next call."""
         for child in self._children():
-            while self._waiting and child.takes_jobs:
-                job_ids = [*self._waiting][:MAX_CLAIMS_PER_LINE]
+            # A shutdown terminates a child that is still starting, and an idle child ends a burst.
+            may_exit = not child.vitals().loop_alive_at or (self._is_burst and not child.held_count())
+            while self.waiting and child.takes_jobs and not may_exit:
+                job_ids = [*self.waiting][:MAX_CLAIMS_PER_LINE]
                 if not child.send_task_finished(job_ids):
                     break
                 for _ in job_ids:
-                    self._waiting.popleft()
-        return DEAD_LETTER_INTERVAL_SECONDS
+                    self.waiting.popleft()
+        return BURST_DEAD_LETTER_SECONDS if self._is_burst else DEAD_LETTER_INTERVAL_SECONDS

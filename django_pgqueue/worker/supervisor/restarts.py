@@ -26,6 +26,7 @@ LONGEST_RESTART_PAUSE_SECONDS = 5.0
 HEALTHY_SECONDS = 60.0  # a child that lives this long resets the backoff
 MAX_EARLY_DEATHS = 6  # consecutive deaths of children that were not ready yet
 KILL_WAIT_SECONDS = 5.0
+SLOW_EXIT_SECONDS = 3.0  # longer than a child's exit functions may take
 LAUNCHER_POLL_SECONDS = 0.05  # while a fork server imports the project
 
 
@@ -68,6 +69,7 @@ class ChildManager:
         self._monitor: ChildMonitor | None = None
         self._started_at = 0.0
         self._is_ready = False
+        self._worked_at = 0.0  # when it last held jobs or could claim them
 
     @property
     def gave_up(self) -> bool:
@@ -83,10 +85,17 @@ class ChildManager:
         """Whether a child is about to be started or is not ready yet."""
         return not (self._is_ready or self.is_finished)
 
+    @property
+    def is_slow_to_exit(self) -> bool:
+        """Whether the child has finished its last job, and is waiting for receivers or the mail server."""
+        return self.child is not None and self.child.is_retiring and clock.now() > self._worked_at + SLOW_EXIT_SECONDS
+
     def poll(self) -> ChildStatus:
         """Start, check or replace the child as needed. Return the status that it has sent since the last call."""
         status = ChildStatus()
         if self.child is not None:
+            if self.child.takes_jobs or self.child.held_count():
+                self._worked_at = clock.now()
             status = self._read_pipes(self.child)
             exit_code = self.child.exit_code()
             if exit_code is not None:
@@ -103,13 +112,15 @@ class ChildManager:
 
         The caller then starts a replacement under a new manager at once, because this child's remaining jobs may take
         hours. In burst mode this manager starts the replacement itself, since a burst ends when one child finds nothing
-        to do. So it does with a single slot, whose jobs must never overlap.
+        to do. So it does with a single slot, whose jobs must never overlap. Neither waits for a child that
+        `is_slow_to_exit`.
         """
         if self.child is None or self.has_successor:
             return False
         if self.child.is_suspect and not self.child.is_retiring:
             self.child.retire()
-        if self.child.takes_jobs or self._config.burst or self._config.concurrency == 1 or self._is_stopping:
+        must_exit_first = (self._config.burst or self._config.concurrency == 1) and not self.is_slow_to_exit
+        if self.child.takes_jobs or must_exit_first or self._is_stopping:
             return False
         self.has_successor = True
         if self.child.is_suspect:

@@ -21,6 +21,7 @@ from django_pgqueue.db.connection import Session
 from django_pgqueue.db.reconnect import Outage, Stall, log_rejected_burst
 from django_pgqueue.db.scan import scan_queues
 from django_pgqueue.worker.config import WorkerConfig
+from django_pgqueue.worker.dead_letter_mail import sending_in_background
 from django_pgqueue.worker.ipc.process import ChildProcess, Launcher
 from django_pgqueue.worker.logs import LogWriter
 from django_pgqueue.worker.maintenance.loop import MaintenanceThread
@@ -29,6 +30,7 @@ from django_pgqueue.worker.threads import Watchdog
 
 from .hangs import KILL_AFTER_SECONDS
 from .health_file import HealthFile
+from .last_signals import send_last_signals
 from .listener import Listener
 from .os_signals import EXIT_FORCED, ShutdownSignals, reap_orphans
 from .restarts import MAX_EARLY_DEATHS, ChildManager
@@ -75,7 +77,7 @@ class Supervisor:
 
     def run(self) -> int:
         """Run until stopped or, in burst mode, until no job is due. Return the process's exit code."""
-        with LogWriter().writing():
+        with sending_in_background(self._may_wait), LogWriter().writing():
             return self._work()
 
     def _work(self) -> int:
@@ -104,8 +106,16 @@ class Supervisor:
                 self._maintenance.stop(MAINTENANCE_STOP_SECONDS)
         finally:
             self._watchdog.stop()
+        if job_ids := [*self._maintenance.dead_letters.waiting]:
+            send_last_signals(self._config, self._name, job_ids, self._may_wait)
         logger.info("Worker %s stopped.", os.getpid())
         return code
+
+    def _may_wait(self) -> bool:
+        """Whether there is still time to send alerts, after the children have exited."""
+        if self._stop_by is None and self._should_stop():
+            self._stop_by = clock.now() + self._config.grace
+        return self._signals.count < 2 and clock.now() < (self._stop_by or inf) + KILL_AFTER_SECONDS
 
     # ---- supervising children
 
@@ -202,7 +212,7 @@ class Supervisor:
             if self._stop_by is not None:
                 return
             limit = self._config.processes
-            if manager.child is not None and manager.child.is_suspect:
+            if manager.child is not None and (manager.child.is_suspect or manager.is_slow_to_exit):
                 is_one_starting = any(other.is_starting for other in self._managers)
                 limit = 0 if is_one_starting else max(limit, MIN_DRAINING_SUSPECTS)
             if draining < limit and manager.hand_over():

@@ -105,7 +105,7 @@ def test_blocked_receiver_does_not_delay_the_log(stuck):
 
 
 def test_hung_receiver_stops_holding_back_claims(stuck, monkeypatch, caplog):
-    """An unresponsive mail server would otherwise stop the queue or exhaust memory."""
+    """It would otherwise stop the queue or exhaust memory."""
     monkeypatch.setattr(threads, "BACKLOG_THRESHOLD", 3)
     stuck.reporter.report([(None, number) for number in range(4)])
     wait_until(lambda: stuck.received == [0], "the first call")
@@ -121,8 +121,10 @@ def test_hung_receiver_stops_holding_back_claims(stuck, monkeypatch, caplog):
     assert not stuck.reporter.is_backlogged
     assert stuck.reporter._receivers.dropped == 2
     assert [record.message for record in caplog.records] == [
-        "A task_finished receiver has been running for more than 0 s. It may be Django's own, which logs failed tasks "
-        "and can send email. Until it returns, further signals may be dropped."
+        "The receivers of task_finished are 3 signals behind, so this process claims no jobs until they catch up. Move "
+        "slow work from receivers and log handlers into tasks.",
+        "A task_finished receiver has been running for more than 0 s. Until it returns, further signals may be "
+        "dropped.",
     ]
 
 
