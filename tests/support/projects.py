@@ -89,7 +89,7 @@ def new_database(suffix: str, template: str = "template1") -> Iterator[tuple[str
 
 
 # These commands are skipped, because the environment and the database already exist.
-SKIPPED_COMMANDS = ("docker ", "export ", "python3 -m venv ", ". ", "pip ", "createdb ")
+SKIPPED_COMMANDS = ("docker ", "export ", "python3 -m venv ", ". ", "pip ")
 # Feeds code line by line, as when it is pasted into `manage.py shell`.
 PASTE = """
 import code, sys
