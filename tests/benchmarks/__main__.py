@@ -20,6 +20,7 @@ from psycopg.conninfo import conninfo_to_dict  # noqa: E402
 from . import (  # noqa: E402
     admin,
     backlog,
+    cost,
     dependencies,
     drain,
     enqueue,
@@ -56,6 +57,7 @@ class Benchmark(NamedTuple):
 
 BENCHMARKS = {
     "orm": Benchmark(orm.cases, add_ratios=orm.add_ratios),
+    "cost": Benchmark(cost.cases, add_ratios=cost.add_overhead),
     "io": Benchmark(io.cases, io.settings, io.add_ratios),
     "waiting": Benchmark(waiting.cases, add_ratios=io.add_ratios),
     "drain": Benchmark(drain.cases),

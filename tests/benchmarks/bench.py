@@ -164,7 +164,7 @@ class Stage:
     @contextmanager
     def driving(self, *arguments: object) -> Iterator[Driver]:
         """Run a driver command in the background."""
-        environment = self._environment(self.enqueued)
+        environment = self.environment(self.enqueued)
         driver = Driver([*self.system.driver(), *map(str, arguments)], environment)
         try:
             yield driver
@@ -182,7 +182,7 @@ class Stage:
         """Run the system's workers, or the driver command *arguments* in their place."""
         driver = [*self.system.driver(), *map(str, arguments)]
         commands = [driver] if arguments else self.system.worker_commands(self.variant)
-        with running(commands, self._environment(self.records), self.folder / "worker.log") as workers:
+        with running(commands, self.environment(self.records), self.folder / "worker.log") as workers:
             yield workers
 
     def wait_for(
@@ -236,7 +236,7 @@ class Stage:
         if done not in (None, jobs - failing):
             raise BenchmarkError(f"{done} of {jobs} jobs are done.")
 
-    def _environment(self, records: Records) -> dict[str, str]:
+    def environment(self, records: Records) -> dict[str, str]:
         return self.system.environment(self.database, self.variant, BENCH_RECORDS=str(records.folder.absolute())) | {
             "BENCH_DSN": self._through.dsn(self.database),
             "BENCH_URL": self._through.url(self.database),

@@ -13,6 +13,8 @@ Result = dict[str, Any]
 
 # Column headings, in order. Other measurements are omitted from the tables.
 COLUMNS = {
+    "instructions": "instructions/job",
+    "overhead": "beyond the plain loop",
     "page_ms": "ms",
     "statements": "statements",
     "longest_ms": "slowest query, ms",

@@ -1,5 +1,7 @@
 """The model that the tasks of the ``orm`` benchmark read and save."""
 
+import os
+
 from django.db import models
 
 
@@ -8,3 +10,7 @@ class Counter(models.Model):
 
     def __str__(self) -> str:
         return f"{self.pk}: {self.count}"
+
+
+if "BENCH_CHILD_PYTHON" in os.environ:
+    from . import counting  # noqa: F401
