@@ -1,4 +1,4 @@
-"""The statements that keep a quota's schedule. Periods are long, so the time that a test takes doesn't matter."""
+"""The statements that reserve a quota's turns. Periods are long, so the time that a test takes doesn't matter."""
 
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
