@@ -261,6 +261,13 @@ def test_mentioned_tests_exist(path):
     assert {name for name in re.findall(r"\btest_\w+", path.read_text()) if name not in known} == set()
 
 
+def test_every_test_folder_matches_a_subpackage_or_is_documented():
+    folders = {path.parent.name for path in ROOT.glob("tests/*/*.py")}
+    documented = names(section(DOCS / "internals" / "contributing.md", "Finding a test"))
+
+    assert set(documented) == {f"tests/{name}/" for name in folders if not (PACKAGE / name / "__init__.py").exists()}
+
+
 def test_documented_layers_match_the_import_rules():
     layers = section(DOCS / "internals" / "architecture.md", "Layers")
 
