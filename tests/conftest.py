@@ -2,6 +2,7 @@ import gc
 import os
 import signal
 import sys
+import traceback
 from collections import Counter
 from unittest import mock
 
@@ -22,6 +23,7 @@ VERSION_TESTS = (
     "tests/upgrade/test_migrations.py",
 )
 ONLY_ON_LINUX = pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
+LEFT_OUT = pytest.StashKey[int]()  # How many tests the default -m has left out of the files named on the command line.
 
 
 def pytest_addoption(parser) -> None:
@@ -60,6 +62,32 @@ def pytest_collection_modifyitems(config, items) -> None:
         direct = [item for item in items if item.get_closest_marker("direct")]
         items[:] = [item for item in items if item not in direct]
         config.hook.pytest_deselected(items=direct)
+
+
+def pytest_deselected(items) -> None:
+    # pytest also calls this hook for -k and --deselect, and passes no reason.
+    if not any(frame.f_code.co_name == "deselect_by_mark" for frame, _ in traceback.walk_stack(None)):
+        return
+    config = items[0].config
+    if config.option.markexpr in config.getini("addopts"):
+        named = {(config.invocation_params.dir / each.partition("::")[0]).resolve() for each in config.args}
+        config.stash[LEFT_OUT] = sum(item.path.resolve() in named for item in items)
+        if hasattr(config, "workeroutput"):
+            config.workeroutput["left_out"] = config.stash[LEFT_OUT]
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_testnodedown(node) -> None:
+    """Under pytest-xdist, each of its workers collects all tests. One that has crashed has no output."""
+    if count := getattr(node, "workeroutput", {}).get("left_out"):
+        node.config.stash[LEFT_OUT] = count
+
+
+def pytest_terminal_summary(terminalreporter, config) -> None:
+    """Print the hint above pytest's totals, because .ci/run reads those from the last line. -qq prints neither."""
+    if (count := config.stash.get(LEFT_OUT, 0)) and config.get_verbosity() > -2:
+        tests, them = ("test was", "it") if count == 1 else ("tests were", "them")
+        terminalreporter.write_line(f"{count} slower {tests} left out. Add -m '' to run {them}.", yellow=True)
 
 
 def pytest_collection_finish() -> None:

@@ -1,0 +1,57 @@
+"""pytest says so when the default markers leave out tests of a file that was named on the command line."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+from tests.support.documents import ROOT
+
+pytestmark = pytest.mark.system
+
+SAMPLE = """
+import pytest
+
+def test_quick(): ...
+
+@pytest.mark.slow
+def test_long(): ...
+
+def test_with_worker(start_worker): ...
+"""
+ONE = "1 slower test was left out. Add -m '' to run it."
+TWO = "2 slower tests were left out. Add -m '' to run them."
+
+
+@pytest.mark.parametrize(
+    ("arguments", "hints"),
+    [
+        ("test_sample.py", [TWO]),
+        ("test_sample.py -n 2", [TWO]),
+        ("test_sample.py::test_long", [ONE]),
+        ("test_sample.py::test_long -n 2", [ONE]),
+        ("test_sample.py -k test_long", [ONE]),
+        ("test_sample.py -k test_quick", []),
+        ("test_sample.py -m slow", []),
+        ("test_sample.py -qq", []),
+        (".", []),
+    ],
+)
+def test_the_hint_counts_the_tests_that_its_advice_would_add(tmp_path, arguments, hints):
+    (tmp_path / "test_sample.py").write_text(SAMPLE)
+    options = ["-c", ROOT / "pyproject.toml", "--confcutdir", ".", "-p", "tests.conftest", "-p", "no:cacheprovider"]
+
+    run = subprocess.run(
+        [sys.executable, "-m", "pytest", *options, "--basetemp", tmp_path / "temp", "--color=no", *arguments.split()],
+        cwd=tmp_path,
+        env={**os.environ, "DATABASE_URL": "postgres:///unused"},  # Nothing connects, so start no server.
+        capture_output=True,
+        text=True,
+        timeout=120,
+    )
+
+    assert run.returncode in (pytest.ExitCode.OK, pytest.ExitCode.NO_TESTS_COLLECTED), run.stdout + run.stderr
+    lines = run.stdout.splitlines()
+    assert [line for line in lines if "left out" in line] == hints
+    assert "left out" not in lines[-1]
