@@ -10,6 +10,7 @@ from datetime import timedelta
 from decimal import Decimal
 from functools import partial
 from io import BytesIO
+from unittest import mock
 
 import django
 import psycopg
@@ -21,7 +22,8 @@ from django.utils import timezone
 from django_pgqueue.core.outcomes import Succeeded
 from django_pgqueue.execution import attempt
 from django_pgqueue.models import Job
-from django_pgqueue.testing import run_jobs
+from django_pgqueue.schedules import declared
+from django_pgqueue.testing import advance_time, run_jobs
 from tests.support.app import tasks
 from tests.support.documents import DOCS, blocks
 from tests.support.examples import PACKAGE
@@ -208,6 +210,29 @@ class TestRetries:
 
         assert shop.tasks.sync_stock.backoff(ConnectionResetError(), task_result) == 120
         assert shop.tasks.sync_stock.backoff(ValueError(), task_result) is None
+
+
+class TestFixingJobs:
+    document = "howto/fix-jobs.md"
+
+    @pytest.fixture(autouse=True)
+    def _forget_schedules(self):
+        with mock.patch.dict(declared):
+            yield
+
+    def test_the_schedule_prunes_only_old_dead_letters_that_no_job_needs(self, shop):
+        old, recent, needed, cancelled = tasks.refuse_order.using(max_attempts=1).enqueue_many([[1], [2], [3], [4]])
+        tasks.add.using(depends_on=[needed]).enqueue(1, 2)
+        Job.objects.filter(pk=cancelled).cancel()
+        run_jobs()
+        jobs = Job.objects.for_task(tasks.refuse_order)
+        jobs.filter(pk__in=[old, needed, cancelled]).update(finished_at=timezone.now() - timedelta(days=32))
+        jobs.filter(pk=recent).update(finished_at=timezone.now() - timedelta(days=27))
+
+        first, *_ = advance_time("2d", schedules=[shop.tasks.prune_dead_letters], raise_errors=True)
+
+        assert first.return_value == 1
+        assert {job.pk for job in jobs} == {recent, needed, cancelled}
 
 
 class TestRenaming:
