@@ -139,6 +139,32 @@ class TestAsync:
         assert shop.models.Order.objects.get().status == "delivered"
 
 
+MAPS = """
+import asyncio
+
+located = []
+
+async def geocode(address):
+    if not address:
+        raise LookupError
+    await asyncio.sleep(0.01)
+    located.append(address)
+"""
+
+
+class TestQuotas:
+    document = "howto/quotas.md"
+    given = (("maps", MAPS),)
+
+    def test_concurrent_calls_finish_before_an_error_ends_the_attempt(self, shop):
+        shop.tasks.locate_all.enqueue(["", "Oslo", "Rome"])
+
+        with pytest.raises(LookupError):
+            run_jobs(raise_errors=True)
+
+        assert sorted(shop.maps.located) == ["Oslo", "Rome"]
+
+
 class TestUniqueJobs:
     document = "howto/unique-jobs.md"
 
