@@ -104,7 +104,8 @@ class Counter:
         self.python.chmod(0o755)
 
     def run(self, *command: object) -> None:
-        with running([[*map(str, command)]], self.environment, self._folder / "worker.log") as started:
+        # Not in the checkout: Celery puts the working directory first on the import path, ahead of a revision.
+        with running([[*map(str, command)]], self.environment, self._folder / "worker.log", self._folder) as started:
             if started.processes[0].wait():
                 raise BenchmarkError(started.log[-2000:])
 

@@ -22,13 +22,13 @@ STOP_TIMEOUT_SECONDS = 10.0
 class Workers:
     """Running *commands*, each in its own process group, with their output in *log*."""
 
-    def __init__(self, commands: Sequence[Sequence[str]], environment: dict[str, str], log: Path) -> None:
+    def __init__(self, commands: Sequence[Sequence[str]], environment: dict[str, str], log: Path, cwd: Path) -> None:
         self.log_file = log
         with log.open("w") as output:
             self.processes = [
                 subprocess.Popen(
                     command,
-                    cwd=ROOT,
+                    cwd=cwd,
                     env=environment,
                     stdin=subprocess.DEVNULL,
                     stdout=output,
@@ -74,8 +74,10 @@ class Workers:
 
 
 @contextmanager
-def running(commands: Sequence[Sequence[str]], environment: dict[str, str], log: Path) -> Iterator[Workers]:
-    workers = Workers(commands, environment, log)
+def running(
+    commands: Sequence[Sequence[str]], environment: dict[str, str], log: Path, cwd: Path = ROOT
+) -> Iterator[Workers]:
+    workers = Workers(commands, environment, log, cwd)
     try:
         yield workers
     finally:
