@@ -55,6 +55,9 @@ _SIGNALS = import_module(f"{_FRAMEWORK}.signals")
 FRAMEWORK_LOGGER: str = _SIGNALS.logger.name
 FRAMEWORK_FAILURE = re.compile(r"Task id=(?P<job_id>\d+) path=(?P<task_path>.*) state=FAILED")  # its log message
 _OWN_RECEIVERS = frozenset(id(value) for value in vars(_SIGNALS).values() if callable(value))
+_failure_receivers: dict[int, object] = {}  # by id, which stays unique while they are kept here
+
+F = TypeVar("F", bound=Callable[..., Any])
 
 __all__ = [
     "FRAMEWORK_FAILURE",
@@ -75,6 +78,7 @@ __all__ = [
     "call_in_handler",
     "has_sync_receivers",
     "load_framework",
+    "only_for_failures",
     "should_send",
     "task_backends",
     "task_enqueued",
@@ -88,12 +92,26 @@ def has_sync_receivers(signal: Signal) -> bool:
     return any(key[0] not in _OWN_RECEIVERS and not is_async for key, *_, is_async in signal.receivers)
 
 
+def only_for_failures(receiver: F) -> F:
+    """Declare that a *receiver* of ``task_finished`` ignores successful jobs, so no signal is sent just for it."""
+    _failure_receivers[id(receiver)] = receiver
+    return receiver
+
+
 def should_send(signal: Signal, level: int) -> bool:
-    """Whether sending *signal* has any effect: it has a receiver, or the framework's record at *level* is logged."""
-    receivers = signal.receivers
-    if len(receivers) == 1 and receivers[0][0][0] in _OWN_RECEIVERS:  # the framework's own, which only logs
-        return _is_logged(_SIGNALS.logger, level)
-    return bool(receivers)
+    """
+    Whether sending *signal* has any effect: it has a receiver, or the framework's record at *level* is logged.
+
+    The framework logs only failures as errors.
+    """
+    has_own_receiver = False  # the framework's, which only logs
+    for receiver in signal.receivers:
+        receiver_id = receiver[0][0]
+        if receiver_id in _OWN_RECEIVERS:
+            has_own_receiver = True
+        elif level >= logging.ERROR or receiver_id not in _failure_receivers:
+            return True
+    return has_own_receiver and _is_logged(_SIGNALS.logger, level)
 
 
 def _is_logged(logger: logging.Logger, level: int) -> bool:
@@ -115,7 +133,10 @@ def _is_logged(logger: logging.Logger, level: int) -> bool:
 
 def _needs_debug(handler: logging.Handler) -> bool:
     """Whether *handler* drops every record because DEBUG is off."""
-    return any(isinstance(each, RequireDebugTrue) and not each.filter("") for each in handler.filters)
+    for each in handler.filters:
+        if isinstance(each, RequireDebugTrue):
+            return not each.filter("")
+    return False
 
 
 def call_in_handler(error: BaseException, call: Callable[[], object]) -> None:
@@ -161,9 +182,6 @@ def loadable_backends() -> Iterator[BaseTaskBackend]:
 def is_running_tests() -> bool:
     """Return whether a test runner has called ``setup_test_environment()``, as Django's and pytest-django do."""
     return hasattr(getattr(sys.modules.get("django.test.utils"), "_TestState", None), "saved_data")
-
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 
 def alters_data(method: F) -> F:

@@ -831,6 +831,16 @@ def test_signal_is_sent_if_it_has_a_receiver_or_would_be_logged(caplog, level):
     assert not compat.should_send(Signal(), level)
 
 
+def test_a_receiver_for_failures_causes_no_signal_for_a_success():
+    signal = Signal()
+    signal.connect(compat.only_for_failures(lambda **kwargs: None))
+    alone = [compat.should_send(signal, level) for level in (logging.INFO, logging.ERROR)]
+    signal.connect(lambda **kwargs: None, weak=False)
+
+    assert alone == [False, True]
+    assert compat.should_send(signal, logging.INFO)
+
+
 @pytest.mark.parametrize(
     ("debug", "level", "should_send"),
     [(False, logging.INFO, False), (True, logging.INFO, True), (False, logging.ERROR, True)],

@@ -1,6 +1,7 @@
 """Query the jobs that hold Celery messages, and present them to Celery as requests."""
 
 from collections.abc import Iterable
+from functools import cache
 from typing import Any
 
 import celery
@@ -26,6 +27,8 @@ WAITING = ("pending", "blocked", "held")
 LIVE = (*WAITING, "running")
 STARTED = "_celery_started"  # a key of the job's metadata: the last attempt in which its message reached the task
 OWNER = "_celery_job"  # a key of the job's metadata: the id of the job in which its message was started
+
+_request_class = cache(symbol_by_name)
 
 
 def celery_jobs(options: Options, *statuses: str) -> Any:
@@ -96,17 +99,17 @@ def message_of(job: Job) -> Message | None:
 def request_of(job: Job) -> Request | None:
     """Return Celery's request for *job*, or ``None`` if its task is unknown or it has no valid message of its own."""
     try:
-        return make_request(message) if (message := message_of(job)) else None
+        message = message_of(job)
+        return None if message is None else make_request(message, loaded_app())
     except (KombuError, LookupError, TypeError, ValueError):
         return None
 
 
-def make_request(message: Message, *, is_redelivered: bool = False) -> Request:
+def make_request(message: Message, app: celery.Celery, *, is_redelivered: bool = False) -> Request:
     """Decode *message*, and return an instance of its task's ``Request`` class."""
-    app = loaded_app()
     task = app.tasks[message.task_name]
     received = message.to_received(app, is_redelivered=is_redelivered)
-    return symbol_by_name(task.Request)(received, app=app, task=task, hostname=node_name())
+    return _request_class(task.Request)(received, app=app, task=task, hostname=node_name())
 
 
 def state_of(request: Request) -> str:

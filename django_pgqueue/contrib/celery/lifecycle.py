@@ -12,7 +12,7 @@ from celery.exceptions import TaskError, WorkerLostError
 from celery.utils.log import task_logger
 from kombu.utils.imports import symbol_by_name
 
-from django_pgqueue.compat import task_finished
+from django_pgqueue.compat import only_for_failures, task_finished
 from django_pgqueue.exceptions import ClaimExpired, Interrupted, TaskTimeout, WorkerCrashed
 from django_pgqueue.signals import worker_process_started
 
@@ -108,6 +108,7 @@ def _create_bootsteps(app: Celery) -> None:
             logger.exception("The Celery bootstep %r failed. It probably needs Celery's own worker.", step)
 
 
+@only_for_failures
 def report_unrecorded_failure(*, task_result: Any, **kwargs: Any) -> None:
     """Tell Celery of a dead letter whose task was killed, interrupted or never called, as its main process would."""
     if task_result.status != "FAILED" or not task_result.task.module_path.startswith(PREFIX) or not task_result.errors:

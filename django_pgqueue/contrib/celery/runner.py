@@ -34,7 +34,7 @@ from django_pgqueue.exceptions import Expire
 
 from . import beat, jobs, publishing, reporting, revocation
 from .adapter import MAX_DELIVERIES, CeleryTask, adapt, sending_class
-from .conf import Options, get_options
+from .conf import Options, get_app, get_options
 from .messages import ENVELOPE, Message, describe_result
 from .parameters import copy_parameters
 
@@ -46,11 +46,12 @@ POLLS_PER_RESET = 100  # the queue limits a job's snoozes, whereas only max_retr
 
 def native_task(celery_task: celery.Task) -> CeleryTask:
     """Return the task that workers run for the jobs of *celery_task*."""
-    options = get_options()
+    app, options = get_app(), get_options()
+    soft_limit = celery_task.soft_time_limit or celery_task.app.conf.task_soft_time_limit
 
     def run(context: Context, /, *args: Any, **kwargs: Any) -> Any:
         with reporting.running(context.metadata):
-            return Attempt(context, celery_task, options).run(list(args), kwargs)
+            return Attempt(context, app, celery_task, options, soft_limit).run(list(args), kwargs)
 
     run.__name__ = run.__qualname__ = celery_task.name
     copy_parameters(celery_task, run)
@@ -59,10 +60,14 @@ def native_task(celery_task: celery.Task) -> CeleryTask:
 
 
 class Attempt:
-    def __init__(self, context: Context, task: celery.Task, options: Options) -> None:
+    def __init__(
+        self, context: Context, app: celery.Celery, task: celery.Task, options: Options, soft_limit: float | None
+    ) -> None:
         self.context = context
+        self.app = app
         self.task = task
         self.options = options
+        self.soft_limit = soft_limit  # unless the message has its own
         self.job_id = int(context.task_result.id)
         self.is_redelivered = jobs.STARTED in context.metadata
         self.is_first = context.task_result.started_at == context.task_result.last_attempted_at  # or after a requeue
@@ -144,7 +149,7 @@ class Attempt:
 
     def _receive(self, message: Message) -> Request:
         try:
-            request = jobs.make_request(message, is_redelivered=self.is_redelivered)
+            request = jobs.make_request(message, self.app, is_redelivered=self.is_redelivered)
         except Exception as error:  # such as a pickle that accept_content doesn't allow
             self.task.backend.mark_as_failure(message.id, error, request=RequestContext(message.headers))
             raise
@@ -172,7 +177,7 @@ class Attempt:
 
     def _execute(self, message: Message, request: Request, fields: dict[str, Any]) -> Any:
         call = partial(_tracer(self.task, request.hostname), request.id, request.args, request.kwargs, fields)
-        soft_limit = request.time_limits[1] or self.task.soft_time_limit or self.task.app.conf.task_soft_time_limit
+        soft_limit = request.time_limits[1] or self.soft_limit
         if soft_limit:
             call = partial(call_with_soft_timeout, call, soft_limit, exceptions.SoftTimeLimitExceeded)
         request.on_accepted(os.getpid(), time.monotonic())
