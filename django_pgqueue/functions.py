@@ -40,7 +40,7 @@ def clamp_timestamp(compiler: Any, sql: str, params: Sequence[Any]) -> tuple[str
 def to_datetime(seconds: float) -> datetime:
     """Convert a Unix timestamp to a datetime, which is aware if USE_TZ is on."""
     if _DATETIME_RANGE[0] < seconds < _DATETIME_RANGE[1]:
-        value = _EPOCH + timedelta(seconds=seconds)  # On Windows, fromtimestamp() covers only 1970 to 3000.
+        value = _EPOCH + timedelta(0, seconds)  # On Windows, fromtimestamp() covers only 1970 to 3000.
     else:  # PostgreSQL allows infinity and six-digit years
         value = MIN_DATETIME if seconds < 0 else MAX_DATETIME
     # Like the ORM, use the default time zone rather than the active one.

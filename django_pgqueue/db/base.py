@@ -196,7 +196,7 @@ def run_unwrapped(
         cursor.execute(sql, parameters)
         results = []
         while True:
-            results.append(cursor.fetchall() if cursor.description else [])
+            results.append([] if cursor.rownumber is None else cursor.fetchall())
             if not cursor.nextset():
                 return results
 

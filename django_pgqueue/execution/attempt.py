@@ -267,7 +267,7 @@ def _clear_backends(*, setting: str, **kwargs: object) -> None:
         _backend.cache_clear()
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, repr=False, eq=False)
 class RunningAttempt:
     """An attempt whose task was found and whose arguments were decoded."""
 
@@ -452,6 +452,7 @@ class RunningAttempt:
         finally:
             # The executor refers to the slot's job, which will refer to this attempt: a reference cycle.
             self.executor, self._returned, self._error = _DIRECT_EXECUTOR, None, None
+            del self.args, self.kwargs, self._quotas  # The attempt is kept until its whole batch has been written.
 
     def _finish_with_error(
         self, error: BaseException, reason: type[Interruption] | None, backoff: Backoff | None

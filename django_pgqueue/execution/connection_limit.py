@@ -169,7 +169,8 @@ class ConnectionLimit:
     def connected(self, permit: Permit, connection: Callable[[], Any]) -> None:
         with self._lock:
             permit.connection = connection
-            self._grant()
+            if permit.server.waiting:  # They may be waiting only because too many connections were opening.
+                self._grant()
 
     def release(self, permit: Permit) -> None:
         """Release *permit*, or withdraw the request if it has not been granted."""

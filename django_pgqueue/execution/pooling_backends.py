@@ -5,6 +5,7 @@ Closing a connection returns its session to that pool, with whatever the job has
 different matter: workers turn it off.
 """
 
+from functools import cache
 from typing import Any
 
 from django.core import checks
@@ -19,7 +20,12 @@ def has_own_pool(wrapper: BaseDatabaseWrapper) -> bool:
     Backends don't declare this, but django-db-connection-pool, django-db-geventpool and django-postgrespool2 all have
     it in the name of their package.
     """
-    return any("pool" in base.__module__.partition(".")[0] for base in type(wrapper).__mro__)
+    return _is_from_pooling_package(type(wrapper))
+
+
+@cache
+def _is_from_pooling_package(wrapper_class: type) -> bool:
+    return any("pool" in base.__module__.partition(".")[0] for base in wrapper_class.__mro__)
 
 
 def end_session(connection: Any) -> None:

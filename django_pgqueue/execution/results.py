@@ -218,7 +218,7 @@ def finish(result: TaskResult, outcome: Succeeded | Failed) -> None:
     """Mark a running *result* as finished. ``TaskResult`` is frozen, and Django has no API for this."""
     object.__setattr__(result, "finished_at", timezone.now())
     if isinstance(outcome, Succeeded):
-        value, types = (json.loads(text or "null") for text in (outcome.result, outcome.types))
+        value, types = (json.loads(text) if text else None for text in (outcome.result, outcome.types))
         object.__setattr__(result, "status", TaskResultStatus.SUCCESSFUL)
         object.__setattr__(result, "_return_value", serialization.restore_value(value, types))
     else:

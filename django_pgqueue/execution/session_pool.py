@@ -64,6 +64,8 @@ SELECT pg_advisory_unlock_all(), set_config('TimeZone', {time_zone}, false)
 # libpq has no SQLSTATE for a failed connection. The last message is PgBouncer's.
 _SERVER_FULL = ("too many clients", "too many connections", "connection slots are reserved", "no more connections")
 
+_SUCCESSES = (ExecStatus.COMMAND_OK, ExecStatus.TUPLES_OK)
+
 _PERMIT = "django_pgqueue_permit"  # The attribute of a psycopg connection that holds its `Permit`, if any.
 _SESSION = "django_pgqueue_session"  # The attribute that holds its `_Session`, if that may be reused.
 _ADDRESS = "django_pgqueue_address"  # The attribute of a connection error that holds the `Address` that was tried.
@@ -340,8 +342,9 @@ def _close_surplus(permit: Permit) -> None:
 def _close_and_release(wrapper: DatabaseWrapper) -> None:
     permit = getattr(wrapper.connection, _PERMIT, None)
     try:
-        _end_session_of_pooling_backend(wrapper)  # A task may close its connection itself.
-        if not (has_own_pool(wrapper) or wrapper.pool):
+        if has_own_pool(wrapper):
+            _end_session_of_pooling_backend(wrapper)  # A task may close its connection itself.
+        elif not wrapper.pool:
             leftover_generators.close(wrapper)
         _django_close(wrapper)
     finally:
@@ -475,7 +478,7 @@ def _last_result(pgconn: abc.PGconn) -> abc.PGresult | None:
         result = pgconn.get_result()
         if result is None:
             return last
-        if result.status not in (ExecStatus.COMMAND_OK, ExecStatus.TUPLES_OK):
+        if result.status not in _SUCCESSES:
             return None
         last = result
 

@@ -54,7 +54,7 @@ class _ThreadConnections:
         _wrappers[self._thread] = WeakValueDictionary()
 
     def add(self, wrapper: BaseDatabaseWrapper) -> None:
-        _wrappers[self._thread][id(wrapper)] = wrapper
+        _wrappers[self._thread].setdefault(id(wrapper), wrapper)
         if self._is_foreign:
             _last_users[self._thread] = resources = current_resources.get()
             if resources is not None:  # Otherwise attempts can't be told apart.
