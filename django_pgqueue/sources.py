@@ -159,7 +159,7 @@ def _insert_once(backend: PgQueueBackend, task: Task, job: NewJob) -> Inserted:
             for earlier in tried:
                 jobs = backend.jobs.filter(task_path=job.task_path, job_key=job.job_key)
                 if jobs.filter(pk=earlier.id).exists():
-                    if inserted.is_new:  # the earlier job has already finished
+                    if inserted.is_new:  # The earlier job has finished and freed its key, so undo this duplicate.
                         run_unwrapped(connection, "ROLLBACK AND CHAIN")
                     return earlier
             if inserted.is_new:

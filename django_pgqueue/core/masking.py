@@ -34,7 +34,7 @@ class Masker:
         self._variables = sensitive_variables_of(function)
         self._secrets: set[str] = set()
         self._finder: CopyFinder | None = None  # built on demand, because most jobs have no text to scrub
-        self._scrubbed: dict[str, str] = {}  # records repeat their values
+        self._scrubbed: dict[str, str] = {}  # A cache, because the same text often recurs.
 
     def mask_argument(self, value: Any, *names: str) -> Any:
         """Mask an argument known by any of *names*: its keyword, and the parameter that receives it."""

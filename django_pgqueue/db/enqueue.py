@@ -66,9 +66,8 @@ class Variant(NamedTuple):
     def of(cls, job: NewJob, parameters: dict[str, Any]) -> "Variant":
         lane, is_relative = job.lane, job.run_in is not None
         # With an order key, a debounced job takes its position in the group immediately.
-        is_scheduled = lane is not None and (
-            job.run_after is not None or is_relative or None not in (job.delay, lane.limit)
-        )
+        is_debounced_with_limit = job.delay is not None and lane is not None and lane.limit is not None
+        is_scheduled = lane is not None and (job.run_after is not None or is_relative or is_debounced_with_limit)
         return cls(tuple([name for name in OPTIONAL if parameters.get(name) is not None]), is_scheduled, is_relative)
 
     @property

@@ -473,7 +473,7 @@ class RunningAttempt:
         options = options_of(self.task)
         refusal = self._quotas.task_raised()
         if refusal and reason is None and not isinstance(outcomes.deciding_error(error, options), DECISIONS):
-            error = refusal  # The task probably failed for lack of its calls' results.
+            error = refusal  # A quota refused some calls, which probably caused this error.
         interruption = _interruption_behind(error, reason)
         if interruption is TaskTimeout:
             error = self._as_timeout(error)

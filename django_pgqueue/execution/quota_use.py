@@ -55,7 +55,8 @@ class QuotaUse:
         if stops_others:
             self._is_stopped = True
         self._interruptions += 1
-        # A future may swallow it. A task that catches it in its own thread and then returns has handled the shutdown.
+        # In a coroutine or another thread, the exception can get lost, so release the job regardless. A task that
+        # catches it in its own thread and then returns has handled the shutdown.
         if is_async or threading.get_ident() != self.task_thread or self._interruptions > 1:
             self._must_release = True
         return Interrupted()

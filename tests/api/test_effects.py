@@ -629,14 +629,14 @@ def test_completed_effect_is_recorded_wherever_interrupted(make_slots, switching
         threading.Event().wait((number % 20) / 4000)
         gives_up_at = time.monotonic() + PATIENCE_SECONDS
         while job.attempted is None:
-            assert time.monotonic() < gives_up_at, f"the task is stuck in {list(job.call.frames())}"
+            assert time.monotonic() < gives_up_at, f"the task is stuck in {list(job.task_call.frames())}"
             job.interrupt(TaskTimeout)
             # A worker also leaves time to clean up. A second exception in the rollback can block it for good.
-            repeats_at = time.monotonic() + (1 if job.call._sent else 0.01)
+            repeats_at = time.monotonic() + (1 if job.task_call._sent else 0.01)
             while job.attempted is None and time.monotonic() < repeats_at:
                 threading.Event().wait(0.002)
-            if job.call._sent == 2 and job.attempted is None:
-                job.call._sent = 1  # A destructor swallowed it; a real worker would replace the process.
+            if job.task_call._sent == 2 and job.attempted is None:
+                job.task_call._sent = 1  # A destructor swallowed it; a real worker would replace the process.
 
         status = effect_status(f"charge {number}")
         assert status == "happened" if done else status in (None, "begun", "unknown"), (number, done, status)

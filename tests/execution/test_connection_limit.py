@@ -255,7 +255,7 @@ def test_cancelled_async_task_does_not_use_the_connection_it_waited_for(make_slo
     holders.wait_for(connected=1, waiting=1)
 
     job.interrupt(TaskCancelled)
-    wait_until(lambda: job.call.reason)
+    wait_until(lambda: job.task_call.reason)
     holders.go.set()
 
     ended(job)
@@ -275,7 +275,7 @@ def test_async_task_that_is_cancelled_while_it_connects_runs_no_query(make_slots
     job = submit(make_slots(1), lambda: Mark.objects.acreate(note="late"), tasks.act_async)
     assert is_connecting.wait(PATIENCE_SECONDS)
     job.interrupt(TaskCancelled)
-    wait_until(lambda: job.call.reason)
+    wait_until(lambda: job.task_call.reason)
     may_connect.set()
 
     assert isinstance(ended(job).error, TaskCancelled)
@@ -294,7 +294,7 @@ def test_waiting_tasks_are_interrupted_before_those_that_hold_a_connection(make_
     interrupter.interrupt_all(TaskCancelled)
     interrupter._interrupt_due()
 
-    assert interrupted == [waiter.call, holder.call]
+    assert interrupted == [waiter.task_call, holder.task_call]
 
 
 def test_cleanup_of_an_interrupted_task_waits_for_a_connection(make_slots, holders):

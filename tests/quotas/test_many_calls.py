@@ -231,7 +231,7 @@ class TestRefusal:
 
         job = submit(slots, action, tasks.act_async)
         wait_until(is_hanging.is_set)
-        job.call.interrupt(TaskTimeout)
+        job.task_call.interrupt(TaskTimeout)
 
         assert outcome_of(job) is Retried
 

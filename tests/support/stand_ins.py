@@ -110,7 +110,7 @@ class SteppedSlots(Slots):
 
     def begin(self, on_interrupt: Callable[[type[Interruption]], None]) -> InFlightJob:
         job = self.take()
-        job.call = RecordingCall(on_interrupt)
+        job.task_call = RecordingCall(on_interrupt)
         self._running[job.claim.job_id] = job
         return job
 

@@ -25,7 +25,7 @@ NOTICE_SECONDS = 5.0  # How long a task that takes a context has to notice a los
 @dataclass(slots=True, eq=False)
 class InFlightJob:
     """
-    A claimed job in a child. The slot writes the fields from *call* on, and the control loop those before it.
+    A claimed job in a child. The slot writes the fields from *task_call* on, and the control loop those before it.
 
     *earlier* are the job's previous counted attempts. *table_index* is the claim's position in the claim table.
     """
@@ -37,7 +37,7 @@ class InFlightJob:
     lease_expires_at: float  # Monotonic time, not counting renewals.
     lost_reason: type[Interruption] | None = None  # Set if the claim ends before the attempt does.
     stored_progress: Progress | None = None
-    call: InterruptibleCall | CancellableCall | None = None  # Set when the task is called.
+    task_call: InterruptibleCall | CancellableCall | None = None  # Set when the task is called.
     resources: AttemptResources | None = None
     is_withdrawn: bool = False  # The event loop was blocked when its task should have started.
     polls_cancelled: bool = False  # The task may be checking ``context.cancelled``.
@@ -60,7 +60,7 @@ class InFlightJob:
 
     @property
     def has_timed_out(self) -> bool:
-        return self.call is not None and self.call.reason is TaskTimeout
+        return self.task_call is not None and self.task_call.reason is TaskTimeout
 
     @property
     def stop(self) -> AttemptStop | None:
@@ -82,7 +82,7 @@ class InFlightJob:
 
     def interrupt(self, reason: type[Interruption]) -> None:
         """Interrupt the task and all that it is waiting for. This may block for seconds to cancel statements."""
-        if (target := self.resources or self.call) is not None:
+        if (target := self.resources or self.task_call) is not None:
             target.interrupt(reason)
 
 

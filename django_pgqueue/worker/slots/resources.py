@@ -48,13 +48,13 @@ class _Job(Protocol):
 
 class AttemptResources:
     """
-    What one attempt of *job* is using. Set *call* when its task is called.
+    What one attempt of *job* is using. Set *task_call* when its task is called.
 
     *postpone* moves a job's timeouts by a number of seconds. *on_suspect* is called before a program is ended.
     """
 
     # These defaults keep a job that uses none of this cheap.
-    call: InterruptibleCall | CancellableCall | None = None
+    task_call: InterruptibleCall | CancellableCall | None = None
     sync_calls: SyncCalls | None = None  # Where ``sync_to_async()`` runs.
     stop: AttemptStop | None = None  # From the first interruption until the attempt ends.
     has_leftovers = False
@@ -92,16 +92,17 @@ class AttemptResources:
 
     def submit_sync_call(self, function: Callable[[], Any]) -> Future[Any]:
         """Run *function* for ``sync_to_async()``."""
-        task = self.call
-        if task is None or not task.is_in_user_code:
+        task_call = self.task_call
+        if task_call is None or not task_call.is_in_user_code:
             return self._queue_sync_call(function)
-        if isinstance(task, InterruptibleCall):  # An interruption must not leave the locks of the thread pool held.
-            return task.call_uninterrupted(partial(self._track, self._queue_sync_call, function))
+        # An interruption must not leave the locks of the thread pool held.
+        if isinstance(task_call, InterruptibleCall):
+            return task_call.call_uninterrupted(partial(self._track, self._queue_sync_call, function))
         return self._track(self._queue_sync_call, function)
 
     def _queue_sync_call(self, function: Callable[[], Any]) -> Future[Any]:
         with self._lock:
-            if self.sync_calls is None and isinstance(self.call, InterruptibleCall):
+            if self.sync_calls is None and isinstance(self.task_call, InterruptibleCall):
                 self.sync_calls = SyncCalls(self._threads)
             if self.sync_calls is not None:
                 return self.sync_calls.submit(function)
@@ -110,9 +111,11 @@ class AttemptResources:
 
     def submit_parallel_call(self, function: Callable[[], Any], context: Context | None) -> Future[Any]:
         """Run *function* for ``asyncio.to_thread()``; see `ParallelCalls.submit`."""
-        task = self.call
+        task_call = self.task_call
         submit = partial(self._threads.parallel_calls.submit, context=context)
-        return self._track(submit, function) if task is not None and task.is_in_user_code else submit(function)
+        return (
+            self._track(submit, function) if task_call is not None and task_call.is_in_user_code else submit(function)
+        )
 
     def _track(self, submit: Callable[[Callable[[], Any]], Future[Any]], function: Callable[[], Any]) -> Future[Any]:
         call = WorkerCall(is_cleanup=self.is_interrupted, is_record=is_recording_effect.get())
@@ -133,8 +136,8 @@ class AttemptResources:
             self._tasks.add(task)
 
     def owns(self, task: asyncio.Task[Any]) -> bool:
-        call = self.call
-        return (isinstance(call, CancellableCall) and call.task is task) or task in (self._tasks or ())
+        task_call = self.task_call
+        return (isinstance(task_call, CancellableCall) and task_call.task is task) or task in (self._tasks or ())
 
     def cancelled_tasks(self) -> list[asyncio.Task[Any]]:
         """Return the attempt's asyncio tasks that have been cancelled and are still cleaning up."""
@@ -171,29 +174,29 @@ class AttemptResources:
 
     def interrupt(self, reason: type[Interruption]) -> None:
         """Interrupt the task, and stop what it is waiting for. Then poll `stop` until the attempt ends."""
-        task, stop = self.call, self.stop
-        if task is None:
+        task_call, stop = self.task_call, self.stop
+        if task_call is None:
             return
         if stop is None:
             programs = Programs(self._started_at, self._on_suspect)
-            stop = self.stop = AttemptStop(self, task, reason, self._calls, programs)
-        stop.task = task  # A middleware may have called it again.
+            stop = self.stop = AttemptStop(self, task_call, reason, self._calls, programs)
+        stop.task_call = task_call  # A middleware may have called it again.
         stop.interrupt()
 
     @property
     def is_interrupted(self) -> bool:
-        job, task = self._job, self.call
+        job, task_call = self._job, self.task_call
         if job is None:
             return True
-        return (job.lost_reason if task is None else task.reason) is not None
+        return (job.lost_reason if task_call is None else task_call.reason) is not None
 
     @property
     def _interruption(self) -> type[Interruption] | None:
         """The reason for which the task has been interrupted, or is about to be."""
-        job, task = self._job, self.call
+        job, task_call = self._job, self.task_call
         if job is None:
             return None
-        return job.lost_reason or (task.reason if task else None)
+        return job.lost_reason or (task_call.reason if task_call else None)
 
     def raise_interruption(self) -> None:
         if thread_holds.is_protected(threading.current_thread()):
@@ -227,7 +230,7 @@ class AttemptResources:
             self.stop = None
         with self._lock:
             calls = self.sync_calls
-            self._job = self.sync_calls = self.call = None
+            self._job = self.sync_calls = self.task_call = None
             self.has_leftovers = bool(self._calls or (self._tasks and not all(each.done() for each in self._tasks)))
         if calls is not None:
             calls.close(wait=not self._calls)

@@ -333,7 +333,7 @@ class Slots:
             if (scope := startup.error_tracker_scope()) is not None:
                 steps = _inside(scope, steps)
             attempted = yield from steps
-            if job.is_withdrawn and job.call is None:
+            if job.is_withdrawn and job.task_call is None:
                 attempted = FinishedAttempt(job.row, Released(job.claim), None, None, 0.0)
             elif attempted.error is not None and not (job.was_interrupted or job.has_timed_out):
                 attempted = refund_if_database_fault(job, attempted, self.database, self.backoff)
@@ -372,14 +372,14 @@ class Slots:
         self, function: Callable[[], Any], seconds: float, exception_class: type[BaseException]
     ) -> Any:
         job = getattr(_thread, "job", None)
-        if job is None or not isinstance(job.call, InterruptibleCall) or not job.call.is_in_user_code:
+        if job is None or not isinstance(job.task_call, InterruptibleCall) or not job.task_call.is_in_user_code:
             raise RuntimeError(
                 "Only a synchronous task can use a soft timeout. In an async task, use asyncio.timeout()."
             )
         if job.soft_timeout is not None:
             raise RuntimeError("Soft timeouts cannot be nested.")
         try:
-            job.soft_timeout = SoftTimeout(job.call, seconds, exception_class)
+            job.soft_timeout = SoftTimeout(job.task_call, seconds, exception_class)
             self.on_deadline(job.soft_timeout.at)
             return job.soft_timeout.run(function)
         finally:
@@ -486,14 +486,14 @@ class _SlotExecutor(attempt.Executor):
     def reason(self) -> type[Interruption] | None:
         if self._job.is_withdrawn:
             return Interrupted
-        return None if self._job.call is None else self._job.call.reason
+        return None if self._job.task_call is None else self._job.task_call.reason
 
     def _make_interruptible(self, call: InterruptibleCall | CancellableCall, task: Task) -> None:
         """Expose *call* to the interrupter and start the timeout, just before *task* is called."""
         job, options = self._job, options_of(task)
         job.polls_cancelled = task.takes_context and options.polls_cancelled
         assert job.resources is not None
-        job.resources.call = job.call = call
+        job.resources.task_call = job.task_call = call
         if (timeout := attempt.timeout_of(task, job.row.backend)) is not None:
             job.timed_task = task
             self._slots.set_deadline(job, clock.now() + timeout)

@@ -37,23 +37,23 @@ def hung_tasks(running: Iterable[InFlightJob]) -> Iterator[HungTask]:
 
 def _frames(job: InFlightJob) -> Frames:
     """Return the frames of the task, followed by those of its oldest call in another thread."""
-    if job.call is None:
+    if job.task_call is None:
         return []
     threads = [] if job.resources is None else job.resources.call_threads()
-    other_thread = next((each for each in threads if each is not job.call.thread), None)
+    other_thread = next((each for each in threads if each is not job.task_call.thread), None)
     return _task_frames(job) + _thread_frames(other_thread)
 
 
 def _task_frames(job: InFlightJob) -> Frames:
-    call = job.call
-    assert call is not None
+    task_call = job.task_call
+    assert task_call is not None
     if job.timeout_traceback is not None:
         return list(traceback.walk_tb(job.timeout_traceback))
-    if isinstance(call, CancellableCall) and (task := call.task) is not None:
+    if isinstance(task_call, CancellableCall) and (task := task_call.task) is not None:
         running = asyncio.current_task(task.get_loop())
         if running is not None and job.resources is not None and job.resources.owns(running):
-            return _thread_frames(call.thread)  # It is not suspended, and may be blocking the loop.
-    return list(call.frames())[::-1]
+            return _thread_frames(task_call.thread)  # It is not suspended, and may be blocking the loop.
+    return list(task_call.frames())[::-1]
 
 
 def _thread_frames(thread: threading.Thread | None) -> Frames:

@@ -250,7 +250,7 @@ def test_busy_shared_threads_delay_no_other_job_and_use_up_no_timeout(make_slots
     assert waiting.attempted is None and deadlines[1] > deadlines[0] + 3_600
 
     [cancelled] = copies(slots, sync_to_async(block), 1, tasks.act_sharing)
-    wait_until(lambda: cancelled.call is not None)
+    wait_until(lambda: cancelled.task_call is not None)
     cancelled.interrupt(TaskCancelled)
     assert isinstance(ended(cancelled).error, TaskCancelled)
     assert len(busy) == MIN_SHARED_THREADS and blocking[0].attempted is None

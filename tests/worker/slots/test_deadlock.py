@@ -20,7 +20,7 @@ from tests.support.helpers import PATIENCE_SECONDS, wait_until
 pytestmark = pytest.mark.linux
 
 GRACE = 25.0
-JOB = SimpleNamespace(call=None, row=SimpleNamespace(id=1, task_path="app.tasks.some"))
+JOB = SimpleNamespace(task_call=None, row=SimpleNamespace(id=1, task_path="app.tasks.some"))
 
 
 class Job:

@@ -97,7 +97,7 @@ def test_sync_job_uses_a_free_slot_while_an_async_job_runs(make_slots):
     slots = make_slots(2)
     may_end, ran = asyncio.Event(), threading.Event()
     [long] = submit(slots, may_end.wait)
-    wait_until(lambda: long.call is not None, "the async task to run")
+    wait_until(lambda: long.task_call is not None, "the async task to run")
 
     for _ in range(3):
         ran.clear()

@@ -226,7 +226,7 @@ def test_a_call_in_the_task_s_own_loop_is_waited_for_after_a_second_interruption
     has_begun = threading.Event()
     job = submit(make_slots(2), lambda: asyncio.run(asyncio.to_thread(call)))
     assert has_begun.wait(PATIENCE_SECONDS)
-    code = job.resources.call
+    code = job.resources.task_call
     wait_until(lambda: is_in("select"))
     [loop] = code.loops()
     job.interrupt(TaskTimeout)
@@ -242,7 +242,7 @@ def test_a_call_in_the_task_s_own_loop_is_waited_for_after_a_second_interruption
 
 def test_an_attempt_does_not_end_before_its_programs_have_been_looked_for(make_slots, monkeypatch):
     job, seen = submit(make_slots(2), spin), []
-    code = wait_until(lambda: job.call)
+    code = wait_until(lambda: job.task_call)
     wait_until(lambda: code.is_in_user_code)
 
     def stop_calls_slowly(*args):

@@ -59,13 +59,13 @@ def test_interruptions_during_queries_leak_no_slot_or_connection(make_slots, mon
     interrupted = 0
     for number in range(times):
         job = submit(slots, query_forever)
-        wait_until(lambda job=job: job.call is not None, "the task to run")
+        wait_until(lambda job=job: job.task_call is not None, "the task to run")
         threading.Event().wait(random.random() * 0.02)  # Interrupt at a random point.
         while job.attempted is None:
             job.interrupt(TaskTimeout)
             threading.Event().wait(0.05)
-            if job.call._sent == 2 and job.attempted is None:
-                job.call._sent = 1  # a destructor swallowed it; the product would replace the process
+            if job.task_call._sent == 2 and job.attempted is None:
+                job.task_call._sent = 1  # a destructor swallowed it; the product would replace the process
         attempted = ended(job)
         assert isinstance(attempted.outcome, Retried) and attempted.outcome.attempt_outcome == "timeout", attempted
         interrupted += 1
@@ -88,7 +88,7 @@ def test_interrupted_thread_runs_no_other_job(make_slots, reason):
     slots = make_slots(1)
     before = slot_threads()
     job = submit(slots, query_forever)
-    wait_until(lambda: job.call is not None, "the task to run")
+    wait_until(lambda: job.task_call is not None, "the task to run")
     while job.attempted is None:
         job.interrupt(reason)
         threading.Event().wait(0.05)
@@ -103,7 +103,7 @@ def test_interrupted_thread_continues_if_no_thread_can_be_started(make_slots, mo
     """Otherwise the slot would be gone."""
     slots = make_slots(1)
     job = submit(slots, spin)
-    wait_until(lambda: job.call is not None, "the task to run")
+    wait_until(lambda: job.task_call is not None, "the task to run")
 
     def refuse(thread):
         raise RuntimeError("can't start new thread")
@@ -205,12 +205,12 @@ def test_interrupter_sleeps_until_a_task_is_due(make_slots):
     interrupter = Interrupter(slots.running)
     may_end = threading.Event()
     job = submit(slots, may_end.wait)
-    wait_until(lambda: job.call is not None, "the task to run")
+    wait_until(lambda: job.task_call is not None, "the task to run")
 
     assert interrupter._interrupt_due() is None
     job.deadline = 0.0
     assert 0 < interrupter._interrupt_due() <= 5.0, "it checks again whether the task has ended"
-    assert job.call.reason is TaskTimeout
+    assert job.task_call.reason is TaskTimeout
 
     may_end.set()
     ended(job)
@@ -222,7 +222,7 @@ def test_interrupter_wakes_only_for_a_deadline_before_its_next_check(make_slots)
     interrupter = Interrupter(slots.running)
     may_end = threading.Event()
     job = submit(slots, may_end.wait)
-    wait_until(lambda: job.call is not None, "the task to run")
+    wait_until(lambda: job.task_call is not None, "the task to run")
     job.deadline = time.monotonic() + 600
     interrupter._interrupt_due()
 
@@ -240,16 +240,16 @@ def test_interrupter_skips_tasks_that_are_committing_or_not_yet_called(make_slot
     interrupter = Interrupter(slots.running)
     may_end = threading.Event()
     job = submit(slots, may_end.wait)
-    wait_until(lambda: job.call is not None, "the task to run")
+    wait_until(lambda: job.task_call is not None, "the task to run")
     job.deadline = 0.0
 
     job.is_finalizing = True
     while_finalizing = interrupter._interrupt_due()
     job.is_finalizing = False
-    job.call, code = None, job.call
+    job.task_call, code = None, job.task_call
     before_it_is_called = interrupter._interrupt_due()
 
-    job.call = code
+    job.task_call = code
     may_end.set()
     ended(job)
     assert while_finalizing is None
@@ -276,6 +276,6 @@ def test_every_slot_can_wait_in_a_thread_at_the_same_time(make_slots):
 
 def test_interrupter_returns_to_a_lost_job_whose_task_starts_during_a_check(clock):
     late, early = (InFlightJob(None, None, (), 0, 0.0, lost_reason=ClaimLost) for _ in range(2))
-    early.call = RecordingCall(lambda reason: setattr(late, "call", RecordingCall(print)))
+    early.task_call = RecordingCall(lambda reason: setattr(late, "task_call", RecordingCall(print)))
 
     assert Interrupter(lambda: [late, early])._interrupt_due() == pytest.approx(STARTUP_POLL_SECONDS)

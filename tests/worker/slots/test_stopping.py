@@ -99,10 +99,10 @@ def time_out(job):
     """Interrupt *job* once it has begun to wait for the threads that it starts."""
 
     def is_waiting():
-        return frames_of(job.call.thread)[0].f_code.co_name in ("wait", "join", "_wait_for_tstate_lock")
+        return frames_of(job.task_call.thread)[0].f_code.co_name in ("wait", "join", "_wait_for_tstate_lock")
 
-    if any(frame.f_code.co_name in ("in_a_pool", "join_a_thread") for frame, _ in job.call.frames()):
-        wait_until(lambda: is_waiting() and all(frame.f_code.co_name != "start" for frame, _ in job.call.frames()))
+    if any(frame.f_code.co_name in ("in_a_pool", "join_a_thread") for frame, _ in job.task_call.frames()):
+        wait_until(lambda: is_waiting() and all(frame.f_code.co_name != "start" for frame, _ in job.task_call.frames()))
     job.interrupt(TaskTimeout)
     assert stopped(job).outcome.attempt_outcome == "timeout"
 
@@ -265,7 +265,7 @@ def test_a_program_is_left_running_if_no_exception_can_be_sent(make_slots, handl
     slots = make_slots(2)
     job = submit(slots, work)
     handler.wait_for_program()
-    job.call._sent = MAX_SENDS
+    job.task_call._sent = MAX_SENDS
 
     job.interrupt(TaskTimeout)
     job.stop.poll()
@@ -308,7 +308,9 @@ def test_a_late_cancellation_does_not_reach_the_thread_s_next_call(make_slots, m
         if route == "own pool":
             future, _ = pool.submit(first), pool.submit(following)
             job = submit(slots, future.result)
-            wait_until(lambda: job.call and any(each.f_code.co_name == "result" for each, _ in job.call.frames()))
+            wait_until(
+                lambda: job.task_call and any(each.f_code.co_name == "result" for each, _ in job.task_call.frames())
+            )
         else:
             job = submit(slots, work, tasks.act_async)
         wait_for_lock()
@@ -473,7 +475,7 @@ def test_a_short_query_that_a_running_call_makes_after_the_interruption_complete
         job = submit_on(make_slots(2), "to_thread", call)
         assert is_inside.wait(PATIENCE_SECONDS)
         job.interrupt(TaskTimeout)
-        wait_until(lambda: job.call.reason)
+        wait_until(lambda: job.task_call.reason)
         job.stop.poll()
         may_continue.set()
         wait_for_lock()
@@ -490,7 +492,7 @@ def test_a_call_is_not_interrupted_again_while_it_cleans_up(make_slots):
         try:
             here("SELECT pg_sleep(600)")
         finally:
-            wait_until(lambda: job.call.reason)
+            wait_until(lambda: job.task_call.reason)
             job.resources.raise_interruption()  # As a wait for a connection or a quota does.
             seen.append("cleaned")
 
@@ -515,7 +517,7 @@ def test_the_connection_can_clean_up_although_its_response_is_late(make_slots, m
 
     def respond(seconds):
         lock.release()
-        wait_until(lambda: seen or frames_of(job.call.thread)[0].f_code.co_name == "wait_while_held")
+        wait_until(lambda: seen or frames_of(job.task_call.thread)[0].f_code.co_name == "wait_while_held")
 
     monkeypatch.setattr(psycopg.waiting, "wait", psycopg.waiting.wait_poll)
     monkeypatch.setattr(query_cancel, "_cancel", lambda wrapper, raw: None)
@@ -641,7 +643,7 @@ def test_a_loop_that_a_library_runs_is_left_for_the_cleanup(make_slots, uses_run
                 seen.append(seen.pop().done())
 
     job = submit(make_slots(2), work)
-    wait_until(lambda: is_waiting.is_set() and frames_of(job.call.thread)[0].f_code.co_name == "select")
+    wait_until(lambda: is_waiting.is_set() and frames_of(job.task_call.thread)[0].f_code.co_name == "select")
 
     time_out(job)
 
@@ -742,7 +744,7 @@ def test_a_timeout_counts_if_the_child_exits_before_writing_it(make_slots, times
                 deadlines.append(job.deadline)
 
     job, deadlines = submit(slots, work), []
-    wait_until(lambda: job.call and any(each.f_code.co_name == "wait" for each, _ in job.call.frames()))
+    wait_until(lambda: job.task_call and any(each.f_code.co_name == "wait" for each, _ in job.task_call.frames()))
     slots.set_deadline(job, 1.0)
     if times_out:
         job.interrupt(TaskTimeout)

@@ -21,7 +21,7 @@ from django_pgqueue.worker.slots.interruption import REPEAT_SECONDS, cancel_stat
 from django_pgqueue.worker.slots.thread_connections import wrappers_of
 
 
-class Call:
+class ThreadCall:
     """A call that is stopped at the monotonic time *stop_at*. Hold its thread for `cancel_query` and `send`."""
 
     stop_at = inf
@@ -87,7 +87,7 @@ class Call:
         self._frames = ()
 
 
-class WorkerCall(Call):
+class WorkerCall(ThreadCall):
     """
     A call in one of the worker's threads, from ``sync_to_async()`` or ``asyncio.to_thread()``.
 

@@ -67,9 +67,9 @@ class DeadlockDetector:
 
 def _may_be_in_event_loop(job: InFlightJob) -> bool:
     """Async middleware may be waiting before it calls the task."""
-    if job.call is None and (task := registry.already_found(job.row.task_path)) is not None:
+    if job.task_call is None and (task := registry.already_found(job.row.task_path)) is not None:
         return is_awaitable(task, job.row.backend)
-    return isinstance(job.call, CancellableCall)
+    return isinstance(job.task_call, CancellableCall)
 
 
 def _lock_waits(*, with_event_loop: bool) -> dict[str, str] | None:

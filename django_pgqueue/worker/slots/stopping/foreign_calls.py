@@ -20,13 +20,13 @@ from django_pgqueue.worker.slots.interruption import REPEAT_SECONDS, frames_of
 from django_pgqueue.worker.slots.thread_connections import last_user_of
 from django_pgqueue.worker.slots.threads import is_foreign
 
-from .calls import Call, is_in_query
+from .calls import ThreadCall, is_in_query
 
 # What identifies a call in a pool: its future in a ``ThreadPoolExecutor``, or its context in anyio.
 Work = Future[Any] | Context | None
 
 
-class ForeignCall(Call):
+class ForeignCall(ThreadCall):
     """The call *work* in *thread*. Without *work*, the thread is not in a pool, and all that it does is one call."""
 
     def __init__(self, thread: threading.Thread, work: Work) -> None:

@@ -73,7 +73,7 @@ class Interrupter(RestartingThread):
             if (soft_timeout := job.soft_timeout) is not None and soft_timeout.at <= clock.now():
                 soft_timeout.expire()
             reason, at = self._reason_and_time(job)
-            if reason is None or job.call is None or job.is_finalizing or self._is_stopping:
+            if reason is None or job.task_call is None or job.is_finalizing or self._is_stopping:
                 continue
             at = self._interrupt_at.setdefault(job, at)
             if at <= clock.now():

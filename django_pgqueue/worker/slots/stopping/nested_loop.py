@@ -32,13 +32,13 @@ class NestedLoop:
         self._cleanup: asyncio.Task[None] | None = None
 
     @classmethod
-    def of(cls, task: InterruptibleCall) -> "NestedLoop | None":
+    def of(cls, task_call: InterruptibleCall) -> "NestedLoop | None":
         for loop, executor in AsyncToSync.loop_thread_executors.copy().items():
-            if getattr(executor, "_work_thread", None) is task.thread:
+            if getattr(executor, "_work_thread", None) is task_call.thread:
                 return cls(loop, executor)
-        loops = task.loops()
+        loops = task_call.loops()
         # Only this loop ends with its coroutine. The cleanup may still need a library's own, such as Playwright's.
-        is_in_asyncio_run = any(frame.f_code is asyncio.runners.run.__code__ for frame, _line in task.frames())
+        is_in_asyncio_run = any(frame.f_code is asyncio.runners.run.__code__ for frame, _line in task_call.frames())
         return cls(loops[-1], None) if loops and is_in_asyncio_run else None
 
     # ---- in the interrupter
@@ -69,7 +69,7 @@ class NestedLoop:
 
     def _cancel(self) -> None:
         if self._executor is None and clock.now() >= self._cancel_by:
-            return  # The loop was blocked, so it gets the interruption itself.
+            return  # Too late: the interrupter raises the exception in this thread instead.
         # This callback stops the loop when its main task ends. asyncio.run() would then cancel the other members of a
         # gather() again, in the middle of their cleanup.
         stop_loop: Any = getattr(asyncio.base_events, "_run_until_complete_cb", None)

@@ -22,7 +22,7 @@ from django_pgqueue.execution.current import AttemptResources
 from django_pgqueue.execution.thread_holds import holding
 from django_pgqueue.worker.slots.interruption import CancellableCall, InterruptibleCall
 
-from .calls import Call, WorkerCall, is_in_query
+from .calls import ThreadCall, WorkerCall, is_in_query
 from .foreign_calls import ForeignCall, Work, awaited_by, find_calls, foreign_threads, work_of
 from .nested_loop import NestedLoop
 from .programs import Process, Programs, reads_from
@@ -48,12 +48,12 @@ class AttemptStop:
     def __init__(
         self,
         resources: AttemptResources,
-        task: InterruptibleCall | CancellableCall,
+        task_call: InterruptibleCall | CancellableCall,
         reason: type[Interruption],
         worker_calls: dict[Future[Any], WorkerCall],
         programs: Programs,
     ) -> None:
-        self.task = task
+        self.task_call = task_call
         self._resources = resources
         self._reason = reason
         self._state = State.REQUESTED
@@ -85,9 +85,9 @@ class AttemptStop:
         if self._state is State.REQUESTED:
             self.interrupt()
             return
-        task = self.task
-        if isinstance(task, InterruptibleCall) and task.is_in_user_code:
-            self._poll_sync_task(task)
+        task_call = self.task_call
+        if isinstance(task_call, InterruptibleCall) and task_call.is_in_user_code:
+            self._poll_sync_task(task_call)
         # A coroutine can make more calls before its cancellation reaches it.
         _make_due({future: call for future, call in self._worker_calls.copy().items() if not call.is_cleanup})
         for call in self._foreign_calls:
@@ -95,60 +95,60 @@ class AttemptStop:
         self._stop_due_calls()
 
     def _interrupt_task(self) -> bool:
-        task = self.task
-        if not task.is_in_user_code:
+        task_call = self.task_call
+        if not task_call.is_in_user_code:
             return False
-        if isinstance(task, CancellableCall):
+        if isinstance(task_call, CancellableCall):
             self._find_foreign_calls()
-            return task.interrupt(self._reason)
+            return task_call.interrupt(self._reason)
         # Look first, because the task's cleanup may kill the parent of other processes.
-        self._programs.note_started_by(task.thread)
+        self._programs.note_started_by(task_call.thread)
         self._find_foreign_calls()
-        nested_loop = NestedLoop.of(task)
-        if nested_loop is None or task.reason is not None:
-            return self._interrupt_thread(task)
-        if not task.announce(self._reason):
+        nested_loop = NestedLoop.of(task_call)
+        if nested_loop is None or task_call.reason is not None:
+            return self._interrupt_thread(task_call)
+        if not task_call.announce(self._reason):
             return False
-        work = work_of(task.thread)
+        work = work_of(task_call.thread)
         self._nested_loop = nested_loop
         nested_loop.cancel()
         if work is not None:
-            self._nested_call = self._add_foreign_call(task.thread, work)
+            self._nested_call = self._add_foreign_call(task_call.thread, work)
             nested_loop.wait_until_cancelled()
         return True
 
-    def _interrupt_thread(self, task: InterruptibleCall) -> bool:
-        awaited = self._programs.awaited_by(task.thread)
+    def _interrupt_thread(self, task_call: InterruptibleCall) -> bool:
+        awaited = self._programs.awaited_by(task_call.thread)
         patch_connection_wait()
-        was_sent = task.interrupt(self._reason)
+        was_sent = task_call.interrupt(self._reason)
         if was_sent and awaited:
             self._end_programs(awaited)
         return was_sent
 
-    def _poll_sync_task(self, task: InterruptibleCall) -> None:
+    def _poll_sync_task(self, task_call: InterruptibleCall) -> None:
         loop, call = self._nested_loop, self._nested_call
         if loop is not None and not loop.is_cleaning_up:
             self._find_foreign_calls()
-            self._interrupt_thread(task)
+            self._interrupt_thread(task_call)
             self._nested_loop = None
             loop.release()
         elif call is not None and call.thread is not None and not call.was_interrupted:
             # It waits for neither a query nor a program, but the task's own thread can be interrupted anywhere.
-            if not call.was_waiting and self._interrupt_thread(task):
+            if not call.was_waiting and self._interrupt_thread(task_call):
                 call.begin_cleanup()
-        elif task.was_sent_exception and not self._programs.are_running:
+        elif task_call.was_sent_exception and not self._programs.are_running:
             # Leaving a ``with Popen()`` block waits for the program. One that the cleanup has started may finish.
-            awaited = self._programs.awaited_by(task.thread, only_noted=True)
+            awaited = self._programs.awaited_by(task_call.thread, only_noted=True)
             if awaited:
                 self._end_programs(awaited)
 
     def _find_foreign_calls(self) -> None:
         awaited: set[object] = set()
-        if isinstance(self.task, InterruptibleCall):
-            loops = self.task.loops()
-            if nested_loop := NestedLoop.of(self.task):
+        if isinstance(self.task_call, InterruptibleCall):
+            loops = self.task_call.loops()
+            if nested_loop := NestedLoop.of(self.task_call):
                 loops.append(nested_loop.loop)
-            awaited.update(awaited_by(self.task.thread, loops))
+            awaited.update(awaited_by(self.task_call.thread, loops))
         for thread, work in find_calls(self._resources, awaited):
             self._add_foreign_call(thread, work)
 
@@ -168,7 +168,7 @@ class AttemptStop:
                         self._stop_call(call, thread)
         self._programs.send_signals()
 
-    def _stop_call(self, call: Call, thread: threading.Thread) -> None:
+    def _stop_call(self, call: ThreadCall, thread: threading.Thread) -> None:
         has_query = is_in_query(thread)
         awaited = set() if has_query else self._programs.awaited_by(thread)
         was_waiting, call.was_waiting = call.was_waiting, has_query or bool(awaited)
@@ -177,7 +177,7 @@ class AttemptStop:
         elif not was_waiting:  # The call may have reached its own cleanup, so let a short wait finish.
             call.stop_at = clock.now() + SHORT_WAIT_SECONDS
         elif has_query:
-            self.task.cut_off()
+            self.task_call.cut_off()
             call.stop_at = clock.now() + SHORT_WAIT_SECONDS  # In case the statement completes first.
             call.cancel_query(thread, self._reason)
         elif call.send(thread, self._reason):
@@ -185,7 +185,7 @@ class AttemptStop:
 
     def _end_programs(self, processes: set[Process]) -> None:
         """End *processes*. A thread that is reading their output must not take the end for the real one either."""
-        self.task.cut_off()
+        self.task_call.cut_off()
         for thread in foreign_threads():
             work = work_of(thread)
             if reads_from(thread, processes):
@@ -195,7 +195,7 @@ class AttemptStop:
                         call.send(thread, self._reason)
         self._programs.add(processes)
 
-    def calls(self) -> list[Call]:
+    def calls(self) -> list[ThreadCall]:
         return [*self._worker_calls.copy().values(), *self._foreign_calls]
 
     # ---- in the attempt's threads
@@ -215,9 +215,9 @@ class AttemptStop:
 
     @property
     def _has_running_calls(self) -> bool:
-        if self._state is State.INTERRUPTING and isinstance(self.task, InterruptibleCall):
+        if self._state is State.INTERRUPTING and isinstance(self.task_call, InterruptibleCall):
             return True
-        if self.task.reason is None:  # The task returned first, so its calls are ordinary leftovers.
+        if self.task_call.reason is None:  # The task returned first, so its calls are ordinary leftovers.
             return False
         return bool(self._worker_calls) or any(each.must_be_waited_for for each in self._foreign_calls)
 
@@ -238,9 +238,9 @@ class AttemptStop:
     def remaining_programs(self) -> set[Process]:
         """Return all programs of an attempt that has not stopped. No job can be sharing them any more."""
         threads = set()
-        if self.task.is_in_user_code:
+        if self.task_call.is_in_user_code:
             self._find_foreign_calls()
-            threads.add(self.task.thread)
+            threads.add(self.task_call.thread)
         threads.update(call.thread for call in self.calls())
         return self._programs.remaining([each for each in threads if each is not None])
 
