@@ -179,7 +179,11 @@ class _Acquisition:
             self._check_abandoned()  # The attempt may have ended during the last query.
 
     def _check_abandoned(self) -> None:
-        if self._ends_with is not None and self._ends_with.is_abandoned:
+        use = self._ends_with
+        if use is None or not use.has_failed:
+            return
+        quota_warnings.outlived_attempt(self._task_path, self._limit.name, is_stopped=use.is_abandoned)
+        if use.is_abandoned:
             raise StoppedByQuota
 
     @property

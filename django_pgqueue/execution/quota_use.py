@@ -24,7 +24,8 @@ class QuotaUse:
     _is_stopped = False  # Acquires of all quotas are refused.
     _interruptions = 0
     _must_release = False
-    is_abandoned = False  # The attempt has ended without success while acquires were waiting.
+    has_failed = False  # The attempt has ended without success.
+    is_abandoned = False  # Acquires were waiting at that moment.
 
     def __init__(self) -> None:
         self.lock = threading.Lock()
@@ -89,6 +90,7 @@ class QuotaUse:
         If none is waiting, later ones go ahead: they may belong to a client that jobs share.
         """
         self.is_abandoned = bool(self.waiting)
+        self.has_failed = True
 
     def _overriding_error(self) -> BaseException | None:
         if self._snooze is not None and self._is_stopped:

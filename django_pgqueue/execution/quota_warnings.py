@@ -47,6 +47,17 @@ def long_second_wait(task_path: str, name: str, first_name: str, seconds: float)
         )
 
 
+def outlived_attempt(task_path: str, name: str, *, is_stopped: bool) -> None:
+    if _is_due(f"outlived {is_stopped}", task_path):
+        logger.warning(
+            "A coroutine or thread of the task %s acquires the quota %r although its attempt has ended without "
+            "success. %s See 'Concurrent calls' in docs/howto/quotas.md.",
+            task_path,
+            name,
+            "It gets StoppedByQuota." if is_stopped else "The next attempt may repeat its call.",
+        )
+
+
 def note_wait(resources: object, name: str, waited: float, nap: float) -> None:
     """Record a *nap*. The attempt then counts as waiting for as long again as it has *waited*, up to GAP_SECONDS."""
     _waits[resources] = _Wait(name, clock.now() + nap + min(waited + nap, GAP_SECONDS))

@@ -378,7 +378,7 @@ class TestEndOfTheAttempt:
         wait_until(Effect.objects.filter(status="happened").exists)
         assert client.calls == ["effect"]
 
-    def test_a_shared_coroutine_keeps_working_if_no_acquire_was_waiting(self, slots):
+    def test_a_shared_coroutine_keeps_working_if_no_acquire_was_waiting(self, slots, caplog):
         client, has_ended, leftovers = Client(Quota("api", "1000/s")), threading.Event(), []
 
         async def send_later():
@@ -395,6 +395,7 @@ class TestEndOfTheAttempt:
 
         wait_until(leftovers[0].done)
         assert client.calls == [0, 1]
+        assert ["may repeat its call" in each for each in warnings(caplog)] == [True]
 
 
 class TestShutdown:
