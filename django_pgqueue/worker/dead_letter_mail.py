@@ -84,13 +84,20 @@ class DeadLetterMail(logging.Filter):
 
     def _send(self, record: logging.LogRecord, note: str) -> None:
         if self._thread is None:
-            thread = CallThread("pgqueue-mail", _log_error)
+            thread = CallThread("pgqueue-mail", self._on_error)
             thread.start()
             self._thread = thread
         record.msg = f"{record.msg}{note}"
         self._thread.add([(self._handler.handle, record)])
         if self._thread.is_hung:
             logger.warning("The mail server is not responding, so email about dead letters is not being sent.")
+
+    def _on_error(self, error: BaseException, call: Call) -> None:
+        logger.warning("Could not send the email about a dead letter: %s", ErrorRecord.of(error).summary)
+        record = call[1]
+        with self._lock:  # Only emails that were sent count, or an outage of the server would hide the next ones.
+            key = record.name, _failed_task(record) or ""
+            self._counts[key] = min(self._counts[key], MAX_EMAILS) - 1
 
 
 def _failed_task(record: logging.LogRecord) -> str | None:
@@ -99,7 +106,3 @@ def _failed_task(record: logging.LogRecord) -> str | None:
         return getattr(record, "task_path", None) if " failed permanently" in record.getMessage() else None
     found = FRAMEWORK_FAILURE.match(record.getMessage()) if record.name == FRAMEWORK_LOGGER else None
     return found["task_path"] if found else None
-
-
-def _log_error(error: BaseException, call: Call) -> None:
-    logger.warning("Could not send the email about a dead letter: %s", ErrorRecord.of(error).summary)

@@ -86,13 +86,16 @@ def test_the_project_s_filters_see_each_record_once(mail):
     assert mail.subjects == [f"ERROR: Task id={MAX_EMAILS} path=a state=FAILED"]
 
 
-def test_a_failure_is_logged(mail, caplog):
+def test_a_failure_is_logged_and_does_not_count(mail, caplog):
     mail.on_send = lambda: 1 / 0
 
     with sending_in_background(lambda: True):
-        log_dead_letters("a", 2)
+        log_dead_letters("a", MAX_EMAILS)
+        wait_until(lambda: caplog.text.count("Could not send the email about a dead letter: Zero") == MAX_EMAILS)
+        mail.on_send = lambda: None
+        log_dead_letters("a")
 
-    assert caplog.text.count("Could not send the email about a dead letter: ZeroDivisionError") == 2
+    assert len(mail.subjects) == 1
 
 
 def test_an_unresponsive_server_is_logged_and_not_waited_for(mail, clock, caplog, monkeypatch):

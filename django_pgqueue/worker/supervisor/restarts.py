@@ -69,6 +69,7 @@ class ChildManager:
         self._monitor: ChildMonitor | None = None
         self._started_at = 0.0
         self._is_ready = False
+        self._has_warned = False
         self._worked_at = 0.0  # when it last held jobs or could claim them
 
     @property
@@ -130,6 +131,16 @@ class ChildManager:
         logger.info("Child %s stopped claiming because %s; starting a replacement.", self.child.pid, reason)
         return True
 
+    def warn_if_slow_to_exit(self) -> None:
+        """Log, once for each child, that it is keeping its replacement from starting."""
+        if self.child is not None and self.is_slow_to_exit and not (self.has_successor or self._has_warned):
+            self._has_warned = True
+            logger.warning(
+                "Child %s is waiting for the mail server, a log handler or a receiver before it exits. Too many old "
+                "children are left, so its replacement has to wait.",
+                self.child.pid,
+            )
+
     def stop(self, grace: float) -> None:
         """Give the child *grace* seconds to finish its running jobs, and start no replacement."""
         self._is_stopping = True
@@ -147,7 +158,7 @@ class ChildManager:
             self.poll()
 
     def _start(self) -> None:
-        self._is_ready = False
+        self._is_ready = self._has_warned = False
         if not self._launcher.prepare():
             self.restart_at = clock.now() + LAUNCHER_POLL_SECONDS
             return

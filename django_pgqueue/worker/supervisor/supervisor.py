@@ -218,6 +218,8 @@ class Supervisor:
             if draining < limit and manager.hand_over():
                 draining += 1
                 self._managers.append(self._new_manager())
+            elif 0 < limit <= draining:
+                manager.warn_if_slow_to_exit()
 
     def _seconds_to_sleep(self) -> float:
         restarts = [

@@ -243,3 +243,24 @@ def test_child_with_an_overdue_task_is_replaced_before_it_exits(supervisor):
 
     assert stuck.stop_requested
     assert sum(child.takes_jobs for child in supervisor._children()) == 2
+
+
+def test_only_a_few_single_slot_children_are_left_waiting_to_exit(monkeypatch, clock, caplog):
+    monkeypatch.setattr(restarts, "ChildProcess", FakeChild)
+    supervisor = Supervisor(config(concurrency=1))
+    poll_all(supervisor)
+    [first] = supervisor._children()
+
+    def wait():
+        for _ in range(20):
+            for child in supervisor._children():
+                child.is_retiring = True
+            clock.now += restarts.SLOW_EXIT_SECONDS
+            poll_all(supervisor)
+        return len(supervisor._children())
+
+    first.holds = HELD
+    assert wait() == 1
+    first.holds = []
+    assert wait() == 4
+    assert caplog.text.count("its replacement has to wait") == 1
