@@ -30,7 +30,7 @@ MISTAKES = {
 @pytest.fixture
 def set_up_schedule():
     [block] = [
-        each for each in blocks(DOCS / "howto/periodic-tasks.md", "python") if each.file_name == "shop/schedules.py"
+        each for each in blocks(DOCS / "howto/stored-schedules.md", "python") if each.file_name == "shop/schedules.py"
     ]
     names = {}
     exec(compile(block.text, block.place, "exec"), names)
