@@ -34,7 +34,7 @@ if sys.platform != "win32":
     register_at_fork = os.register_at_fork
 
 else:
-    HANGUP_SIGNAL = signal.SIGBREAK  # Ctrl-Break, or the console was closed.
+    HANGUP_SIGNAL = signal.SIGBREAK  # Ctrl-Break
 
     # Before Python 3.13, time.monotonic() advances only every 16 ms. This clock is also the same in all processes.
     monotonic = time.perf_counter

@@ -20,7 +20,8 @@ def has_own_pool(wrapper: BaseDatabaseWrapper) -> bool:
     Backends don't declare this, but django-db-connection-pool, django-db-geventpool and django-postgrespool2 all have
     it in the name of their package.
     """
-    return _is_from_pooling_package(type(wrapper))
+    wrapper_class: type = type(wrapper)
+    return _is_from_pooling_package(wrapper_class)
 
 
 @cache

@@ -2,6 +2,7 @@
 
 import sys
 import types
+from importlib.util import module_from_spec, spec_from_file_location
 
 import django
 import pytest
@@ -51,7 +52,8 @@ def shop(request, monkeypatch, settings):
     with isolate_apps("tests.support.app") as apps:
         for name, text, place in _sources(request.cls):
             if name not in files:
-                files[name] = types.ModuleType(f"{PACKAGE}.{name}")
+                # Python 3.15 warns when a traceback passes through a module without a loader.
+                files[name] = module_from_spec(spec_from_file_location(f"{PACKAGE}.{name}", f"{name}.py"))
                 setattr(package, name, files[name])
             monkeypatch.setitem(sys.modules, f"{PACKAGE}.{name}", files[name])
             files[name].__package__ = PACKAGE

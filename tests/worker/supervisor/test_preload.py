@@ -276,7 +276,7 @@ class TestLauncher:
         assert launcher.poll() == []
 
     def test_other_systems_do_not_preload(self, launcher, monkeypatch, caplog):
-        monkeypatch.setattr(sys, "platform", "darwin")
+        monkeypatch.setattr("django_pgqueue.worker.ipc.fork_server.prctl", lambda option, value: False)
 
         self.assert_is_ignored(launcher, caplog, "it requires Linux")
         assert not launcher.adopts_orphans
