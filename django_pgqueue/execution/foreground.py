@@ -18,13 +18,14 @@ import threading
 import time
 import traceback
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing, contextmanager, nullcontext
+from concurrent.futures import Executor
+from contextlib import closing, contextmanager, nullcontext, suppress
 from functools import partial
 from types import FrameType
 from typing import Any, NamedTuple
 
 import psycopg
-from asgiref.sync import async_to_sync, iscoroutinefunction
+from asgiref.sync import AsyncToSync, async_to_sync, iscoroutinefunction
 from django.db import OperationalError, connections, transaction
 from django.utils import timezone
 
@@ -57,6 +58,7 @@ logger = logging.getLogger("django_pgqueue")
 
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, HANGUP_SIGNAL)
 STOPPED_TEXT = "The job was stopped while it ran in the foreground."
+WAKE_SECONDS = 0.2
 BUSY_SECONDS = 0.5  # between two tries to finalize a job whose row is locked
 
 
@@ -303,6 +305,7 @@ class _ForegroundExecutor(InlineExecutor):
         current = asyncio.current_task()
         assert current is not None
         self._stopper.cancel_coroutine = partial(current.get_loop().call_soon_threadsafe, current.cancel)
+        _keep_waking(AsyncToSync.executors.current)
         try:
             return await task.acall(*args, **kwargs)
         except asyncio.CancelledError as error:
@@ -317,6 +320,17 @@ class _ForegroundExecutor(InlineExecutor):
 
     def is_lost(self) -> bool:
         return self._heartbeat.is_lost
+
+
+def _keep_waking(main_thread: Executor) -> None:
+    """
+    Let the main thread handle signals while it waits for this event loop.
+
+    On Windows, no signal ends that wait. Elsewhere, one that arrives just before it would be missed.
+    """
+    with suppress(RuntimeError):  # The task has ended.
+        main_thread.submit(lambda: None)
+        asyncio.get_running_loop().call_later(WAKE_SECONDS, _keep_waking, main_thread)
 
 
 class _Heartbeat:

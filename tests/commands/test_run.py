@@ -199,8 +199,9 @@ def test_a_repeated_sigterm_does_not_interrupt_the_cleanup(pgqueue, clock):
 def test_ctrl_c_ends_an_async_task_before_the_job_is_released(pgqueue):
     async def action():
         try:
-            signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
-            await asyncio.Event().wait()
+            signal.raise_signal(signal.SIGINT)  # In this thread, so it doesn't end the main thread's wait.
+            await asyncio.sleep(PATIENCE_SECONDS)
+            await Mark.objects.acreate(note="not stopped")
         finally:
             await Mark.objects.acreate(note=(await Job.objects.aget()).status)
 

@@ -79,8 +79,9 @@ def test_json_that_a_process_writes_to_a_pipe_is_valid(site, dead_letter):
     assert "Łódź" in str(json.loads(output))
 
 
-def test_ctrl_c_stops_a_job_in_the_foreground(manage):
-    command = manage("pgqueue", "run", tasks.wait_for.enqueue("never").id)
+@pytest.mark.parametrize("task", [tasks.wait_for, tasks.mark_and_sleep], ids=["sync", "async"])
+def test_ctrl_c_stops_a_job_in_the_foreground(manage, task):
+    command = manage("pgqueue", "run", task.enqueue("never").id)
     wait_until(tasks.marks)
 
     command.press_ctrl_c()

@@ -96,6 +96,12 @@ async def slow_coroutine():
 
 
 @task
+async def mark_and_sleep(note):
+    await sync_to_async(mark)(note)
+    await asyncio.sleep(600)
+
+
+@task
 def hang():
     client, _server = socket.socketpair()
     client.recv(1)
