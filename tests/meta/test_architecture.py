@@ -123,6 +123,13 @@ def test_only_two_modules_ask_which_system_they_are_on():
     assert asking == {f"{PACKAGE}.core.system", f"{PACKAGE}.worker.system"}
 
 
+def test_only_one_module_reads_the_frames_of_other_threads():
+    """On Python 3.11, doing so without its precautions can deadlock the process."""
+    reading = {name for name, path in MODULES.items() if "_current_frames" in path.read_text()}
+
+    assert reading == {f"{PACKAGE}.worker.slots.frames"}
+
+
 def test_select_is_used_only_for_windows():
     """Elsewhere, it raises for descriptors from 1,024 on, which a worker with many children or sockets has."""
     assert [

@@ -6,5 +6,6 @@ Read `slots` first.
 - Running attempts: `slots`, `job`, `driver`, `event_loop`, `resources`, `database_faults`.
 - Lending threads to async code: `routing`, `sync_calls`, `parallel_calls`, `threads`, `thread_connections`.
 - Watching what jobs share: `monitor`, `blocked_loop`.
+- Finding where a task is: `stacks`, `frames`.
 - Stopping attempts: the package `stopping`, and `interruption`, which must keep its path.
 """

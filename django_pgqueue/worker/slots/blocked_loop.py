@@ -3,13 +3,12 @@
 import asyncio
 import inspect
 import logging
-import sys
-import traceback
 from collections.abc import Callable
 
 from django_pgqueue.core import clock
 
 from .event_loop import EventLoop
+from .frames import stack_of
 from .job import InFlightJob
 
 logger = logging.getLogger("django_pgqueue")
@@ -78,7 +77,7 @@ class BlockDetector:
 
 def _blocking_line(thread: int) -> str:
     """Return the line at which the innermost coroutine is, because the functions that it calls are free to block."""
-    frames = list(traceback.walk_stack(sys._current_frames().get(thread)))
+    frames = stack_of(thread)
     flags = inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
     frame, line = next((each for each in frames if each[0].f_code.co_flags & flags), frames[0])
     return f"{frame.f_code.co_filename}:{line} in {frame.f_code.co_name}()"

@@ -24,9 +24,7 @@ This file must keep its path: supervisors, including those of earlier releases, 
 import asyncio
 import ctypes
 import logging
-import sys
 import threading
-import traceback
 from collections import defaultdict
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from contextlib import suppress
@@ -44,6 +42,7 @@ from django_pgqueue.execution.connections import thread_wrappers
 from django_pgqueue.execution.current import call_and_finalize
 from django_pgqueue.execution.query_cancel import cancel_statement, check_before_next_query, is_running_statement
 
+from .frames import frames_of, stack_of
 from .stopping import main_thread
 from .stopping.with_locks import releasing_lock
 
@@ -155,7 +154,7 @@ class InterruptibleCall:
 
     def frames(self) -> Iterable[tuple[FrameType, int]]:
         """Return the function's current frames and line numbers, innermost first. Safe to call from any thread."""
-        return traceback.walk_stack(sys._current_frames().get(self._thread))
+        return stack_of(self._thread)
 
     def loops(self) -> list[asyncio.AbstractEventLoop]:
         """Return the event loops that the function is running, as in ``asyncio.run()``."""
@@ -399,12 +398,6 @@ def raise_in(thread: threading.Thread, exception_class: type[BaseException]) -> 
     assert thread.ident is not None
     _raise_in_thread(ctypes.c_ulong(thread.ident), ctypes.py_object(releasing_lock(exception_class)))
     main_thread.wake(thread.ident)
-
-
-def frames_of(thread: threading.Thread) -> list[FrameType]:
-    """Return the current frames of *thread*, innermost first."""
-    top = sys._current_frames().get(thread.ident or 0)
-    return [] if top is None else [frame for frame, _line in traceback.walk_stack(top)]
 
 
 def _is_busy(wrapper: BaseDatabaseWrapper) -> bool:

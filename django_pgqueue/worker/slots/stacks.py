@@ -13,7 +13,8 @@ from django_pgqueue.exceptions import TaskTimeout
 from django_pgqueue.execution.attempt import timeout_message
 from django_pgqueue.worker.ipc.stack_file import HungTask, format_task_stack
 
-from .interruption import CancellableCall, frames_of
+from .frames import frames_of
+from .interruption import CancellableCall
 from .job import InFlightJob
 
 

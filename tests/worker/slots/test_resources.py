@@ -7,10 +7,8 @@ import os
 import signal
 import socket
 import subprocess
-import sys
 import threading
 import time
-import traceback
 import weakref
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import ContextVar
@@ -27,6 +25,7 @@ from django_pgqueue.core.outcomes import Released, Succeeded
 from django_pgqueue.exceptions import TaskTimeout, TransactionLeftOpen
 from django_pgqueue.execution import leftover_generators, query_cancel
 from django_pgqueue.worker.slots import monitor, threads
+from django_pgqueue.worker.slots.frames import stack_of
 from django_pgqueue.worker.slots.monitor import SlotMonitor
 from django_pgqueue.worker.slots.stopping.stop import AttemptStop
 from tests.support.app import tasks
@@ -192,7 +191,7 @@ def test_a_cancel_request_ends_before_the_next_statement_starts(make_slots, monk
     cancel, threads_seen, steps = query_cancel._cancel, [], []
 
     def is_waiting():
-        frames = traceback.walk_stack(sys._current_frames()[threads_seen[0]])
+        frames = stack_of(threads_seen[0])
         return any(frame.f_code.co_name == "wait_and_create" for frame, _line in frames)
 
     def cancel_slowly(*args):

@@ -22,7 +22,8 @@ from django_pgqueue.execution.current import current_resources
 from django_pgqueue.models import Effect
 from django_pgqueue.worker.maintenance.recovery import DeadChild, RecoveryAction
 from django_pgqueue.worker.slots import interruption
-from django_pgqueue.worker.slots.interruption import MAX_SENDS, CancellableCall, frames_of
+from django_pgqueue.worker.slots.frames import frames_of
+from django_pgqueue.worker.slots.interruption import MAX_SENDS, CancellableCall
 from django_pgqueue.worker.slots.stopping import nested_loop, programs
 from tests.support.app import tasks
 from tests.support.app.correct_tasks import gathered, in_a_group

@@ -17,7 +17,8 @@ from django_pgqueue.core import clock
 from django_pgqueue.exceptions import Interruption
 from django_pgqueue.execution import thread_holds
 from django_pgqueue.execution.query_cancel import before_next_error, is_running_statement
-from django_pgqueue.worker.slots.interruption import REPEAT_SECONDS, cancel_statements, frames_of, raise_in
+from django_pgqueue.worker.slots.frames import frames_of
+from django_pgqueue.worker.slots.interruption import REPEAT_SECONDS, cancel_statements, raise_in
 from django_pgqueue.worker.slots.thread_connections import wrappers_of
 
 

@@ -16,7 +16,8 @@ from typing import Any
 from django_pgqueue.core import clock
 from django_pgqueue.exceptions import Interruption
 from django_pgqueue.execution.current import AttemptResources, current_resources
-from django_pgqueue.worker.slots.interruption import REPEAT_SECONDS, frames_of
+from django_pgqueue.worker.slots.frames import frames_of
+from django_pgqueue.worker.slots.interruption import REPEAT_SECONDS
 from django_pgqueue.worker.slots.thread_connections import last_user_of
 from django_pgqueue.worker.slots.threads import is_foreign
 

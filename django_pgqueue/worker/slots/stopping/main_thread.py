@@ -53,11 +53,8 @@ class SignalState:
         self._on_restore = on_restore
         self._handlers = {number: signal.getsignal(number) for number in signal.valid_signals()}
         self._mask = unix.signal.pthread_sigmask(unix.signal.SIG_BLOCK, ())
-        timers = (
-            unix.signal.ITIMER_REAL,
-            unix.signal.ITIMER_VIRTUAL,
-            unix.signal.ITIMER_PROF,
-        )  # alarm() uses the first
+        # alarm() uses the first of these.
+        timers = (unix.signal.ITIMER_REAL, unix.signal.ITIMER_VIRTUAL, unix.signal.ITIMER_PROF)
         # A timer that is already running, such as a profiler's, is left alone.
         self._idle_timers = [timer for timer in timers if not any(unix.signal.getitimer(timer))]
         self._wakeup_descriptor = signal.set_wakeup_fd(-1)

@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from django_pgqueue.worker import system
-from django_pgqueue.worker.slots.interruption import frames_of
+from django_pgqueue.worker.slots.frames import frames_of
 from django_pgqueue.worker.system import unix
 
 logger = logging.getLogger("django_pgqueue")
