@@ -1,7 +1,7 @@
 """When a cancelled job runs after it was requeued or edited with *keep_time*."""
 
 import pytest
-from django.db import connection
+from django.db import connection, transaction
 
 from django_pgqueue.core.outcomes import Retried, Snoozed
 from django_pgqueue.db import actions
@@ -168,6 +168,19 @@ def test_the_job_waits_for_both_its_time_and_its_dependency(restore, task, own_d
 
     assert later.id not in ids(advance_time("2d"))
     assert ids(advance_time("2d"))[-1] == later.id
+
+
+@pytest.mark.parametrize("policy", ["cancel", "run"])
+def test_dependents_keep_waiting_for_a_job_that_is_corrected_in_one_transaction(restore, policy):
+    later = unique.using(run_after="2d").enqueue(1)
+    dependent = unique.using(depends_on=[later], on_dependency_failure=policy).enqueue(2)
+    assert run_jobs() == []
+
+    with transaction.atomic():
+        restore(cancelled(later))
+
+    assert advance_time("1d") == []
+    assert ids(advance_time("1d")) == [later.id, dependent.id]
 
 
 def test_the_job_no_longer_expires(restore):

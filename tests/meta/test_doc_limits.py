@@ -107,7 +107,7 @@ CONNECTIONS = {
 INTERRUPTIONS = {
     "Cancelling the task's query": [query_cancel.CANCEL_SECONDS],
     "Time to notice a lost claim through `context.cancelled`": [job.NOTICE_SECONDS],
-    "Repeating an ignored interruption": [interrupter.REPEAT_SECONDS],
+    "Before an ignored interruption is repeated, once": [interrupter.REPEAT_SECONDS],
     "From SIGTERM to SIGKILL for the task's subprocess": [programs.TERMINATE_SECONDS],
     "Overrunning `timeout` before the child is replaced (`--grace`)": [GRACE_SECONDS],
     "Running after SIGTERM (`--grace`)": [GRACE_SECONDS],
