@@ -4,6 +4,7 @@ The one stand-in for each part of a worker that tests replace.
 Each is a subclass of the real one, and mypy checks this module, so a stand-in can't drift from its interface.
 """
 
+import math
 import time
 from collections.abc import Callable, Iterable
 from typing import Any
@@ -25,7 +26,8 @@ class ManualClock:
     """Replaces `core.clock` through the fixture ``clock``. It stands still, so nothing takes any time by itself."""
 
     def __init__(self) -> None:
-        self.now = time.monotonic()
+        # With few binary digits, adding whole seconds stays exact even if the time passes a power of two.
+        self.now = math.ceil(time.monotonic() * 1_024) / 1_024
 
     def __call__(self) -> float:
         return self.now
