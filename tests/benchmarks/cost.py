@@ -33,9 +33,10 @@ class Workload(NamedTuple):
     is_celery: bool = False
 
 
+# A burst writes its last buffer of jobs in a varying number of transactions, so no-ops need many buffers.
 WORKLOADS = {
-    "sync": Workload("plain", 1, 20_000, 0.00001),
-    "async": Workload("async", 100, 20_000, 0.001),
+    "sync": Workload("plain", 1, 60_000, 0.00001),
+    "async": Workload("async", 100, 60_000, 0.001),
     "orm": Workload("orm", 1, 1_500, 0.001),
     "bridge": Workload("orm", 1, 1_000, 0.002, is_celery=True),
 }
