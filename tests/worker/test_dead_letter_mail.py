@@ -49,7 +49,9 @@ def mail(monkeypatch, caplog):
     return state
 
 
-def test_each_task_gets_a_few_emails_per_period_and_the_log_gets_all(mail, clock, caplog):
+def test_each_task_gets_a_few_emails_per_period_and_the_log_gets_all(mail, clock, caplog, monkeypatch):
+    monkeypatch.setattr(threads, "HUNG_AFTER_SECONDS", 2 * PERIOD_SECONDS)  # The clock may jump during an email.
+
     with sending_in_background(lambda: True):
         log_dead_letters("a", 20)
         log_dead_letters("b")
