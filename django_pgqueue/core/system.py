@@ -57,6 +57,24 @@ def duplicate_socket(descriptor: int) -> socket.socket:
     return socket.socket(fileno=socket.dup(descriptor))
 
 
+# ---- writing to a pipe without blocking
+
+if sys.platform != "win32":
+    ATOMIC_WRITE_BYTES = select.PIPE_BUF  # A pipe takes this many bytes either completely or not at all.
+
+    def is_writable(descriptor: int) -> bool:
+        """Return whether writing ATOMIC_WRITE_BYTES would not block."""
+        poll = select.poll()
+        poll.register(descriptor, select.POLLOUT)
+        return bool(poll.poll(0))
+
+else:
+    ATOMIC_WRITE_BYTES = 4_096
+
+    def is_writable(descriptor: int) -> bool:
+        return True  # There is no way to ask.
+
+
 # ---- running a command in a subprocess, as ``runworker --reload`` does
 
 if sys.platform != "win32":

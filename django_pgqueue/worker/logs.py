@@ -15,13 +15,13 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 
 from django_pgqueue.compat import FRAMEWORK_LOGGER
+from django_pgqueue.core import system
 from django_pgqueue.core.conf import configured_loggers, is_debug
 from django_pgqueue.core.outcomes import log_for_development
 from django_pgqueue.core.text import escape_line, escape_lines
 from django_pgqueue.execution.current import current
 from django_pgqueue.logs import JobFilter
 
-from . import system
 from .threads import Call, CallThread
 
 # The package's logger, and those that Django and libraries use on the worker's threads.

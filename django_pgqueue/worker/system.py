@@ -13,7 +13,6 @@ import ctypes
 import faulthandler
 import operator
 import os
-import select
 import signal
 import socket
 import subprocess
@@ -58,7 +57,6 @@ if sys.platform != "win32":
     CAN_EXEC = True  # A process can become another program, and keep its id.
     CAN_WAKE_MAIN_THREAD = True  # A signal ends its blocking call.
     MIN_WAIT_SECONDS = 0.0  # A shorter wait for a lock ends at once.
-    ATOMIC_WRITE_BYTES = select.PIPE_BUF  # A pipe takes this many bytes either completely or not at all.
     KEYBOARD_SIGNALS = (signal.SIGINT,)
     CHILD_EXIT_SIGNALS = (signal.SIGCHLD,)
     KILL_SIGNAL = signal.SIGKILL
@@ -69,7 +67,6 @@ else:
     CAN_EXEC = False
     CAN_WAKE_MAIN_THREAD = False
     MIN_WAIT_SECONDS = 0.001
-    ATOMIC_WRITE_BYTES = 4_096
     KEYBOARD_SIGNALS = (signal.SIGINT, signal.SIGBREAK)
     CHILD_EXIT_SIGNALS: tuple[signal.Signals, ...] = ()  # The end of the child's status pipe wakes the supervisor.
     KILL_SIGNAL = signal.SIGTERM
@@ -93,12 +90,6 @@ if sys.platform != "win32":
     def read_file(descriptor: int) -> bytes:
         """Return the whole file without moving its offset, which another process shares."""
         return os.pread(descriptor, os.fstat(descriptor).st_size, 0)
-
-    def is_writable(descriptor: int) -> bool:
-        """Return whether writing ATOMIC_WRITE_BYTES would not block."""
-        poll = select.poll()
-        poll.register(descriptor, select.POLLOUT)
-        return bool(poll.poll(0))
 
 else:
     _sockets: dict[int, socket.socket] = {}
@@ -134,9 +125,6 @@ else:
             return b""
         with mmap.mmap(descriptor, 0, access=mmap.ACCESS_READ) as contents:
             return contents.read()
-
-    def is_writable(descriptor: int) -> bool:
-        return True  # There is no way to ask.
 
 
 def anonymous_file() -> int:

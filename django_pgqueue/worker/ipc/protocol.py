@@ -16,8 +16,9 @@ import signal
 from typing import NamedTuple
 
 from django_pgqueue.core.outcomes import Claim
+from django_pgqueue.core.system import ATOMIC_WRITE_BYTES
 from django_pgqueue.worker.config import WorkerConfig
-from django_pgqueue.worker.system import ATOMIC_WRITE_BYTES, KEYBOARD_SIGNALS, Inherited
+from django_pgqueue.worker.system import KEYBOARD_SIGNALS, Inherited
 
 # Bytes that a supervisor sends.
 WAKE = b"w"  # Jobs are available.
