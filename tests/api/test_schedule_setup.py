@@ -1,7 +1,6 @@
 """A schedule that was filled in by hand is reported wherever it appears, and the documented remedies make it run."""
 
 import json
-from datetime import timedelta
 
 import pytest
 from django.core.management import CommandError
@@ -14,7 +13,7 @@ from tests.support.app.keyed_tasks import ordered
 from tests.support.documents import DOCS, blocks
 from tests.support.monitoring import problems
 from tests.support.rows import ago, insert
-from tests.support.schedules import RARELY, SchedulingWorker, make_schedule, make_tick
+from tests.support.schedules import RARELY, RARELY_SECONDS, SchedulingWorker, make_schedule, make_tick
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("in_english")]
 
@@ -44,7 +43,7 @@ def worker():
 
 
 def create_by_hand(mistake):
-    values = {"task_path": ordered.module_path, "args": [1], "every_seconds": RARELY // timedelta(seconds=1)}
+    values = {"task_path": ordered.module_path, "args": [1], "every_seconds": RARELY_SECONDS}
     return Schedule.objects.update_or_create(name="report", defaults=values | MISTAKES[mistake])[0]
 
 

@@ -17,6 +17,7 @@ from .helpers import here, worker_config, worker_session
 
 MINUTE = timedelta(minutes=1)
 RARELY = timedelta(days=300)  # so that no tick becomes due during a test
+RARELY_SECONDS = int(RARELY.total_seconds())
 
 
 def definition(task=nothing, expression=None, **options):

@@ -15,7 +15,7 @@ from tests.support.app.cancel_tasks import endless
 from tests.support.helpers import backend, claim_one, enqueue, row
 from tests.support.maintenance import stepped_maintenance
 from tests.support.monitoring import make_due_since, run_checks
-from tests.support.schedules import MINUTE, SchedulingWorker, jobs, make_schedule, make_tick, progress
+from tests.support.schedules import MINUTE, RARELY_SECONDS, SchedulingWorker, jobs, make_schedule, make_tick, progress
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("in_english")]
 
@@ -252,7 +252,7 @@ def test_a_job_that_the_time_limit_keeps_interrupting_is_a_warning(make_driver, 
 
 @pytest.mark.parametrize("burst", [False, True])
 def test_schedules_that_are_turned_off_neither_run_nor_count_as_overdue(settings, burst):
-    make_schedule()
+    make_schedule(every_seconds=RARELY_SECONDS)
     run_schedules()
     make_tick("by hand", ago=60 * MINUTE)
     settings.TASKS = {"default": backend("default", RUN_SCHEDULES="false")}

@@ -20,6 +20,7 @@ from tests.support.helpers import InThread, here, second_connection, sql, wait_u
 from tests.support.schedules import (
     MINUTE,
     RARELY,
+    RARELY_SECONDS,
     SchedulingWorker,
     definition,
     jobs,
@@ -394,7 +395,7 @@ def test_a_recreated_schedule_starts_afresh(worker):
 
 
 def test_run_now_enqueues_one_job_at_a_time(worker):
-    make_schedule(name="mine", tick_argument="moment")
+    make_schedule(name="mine", every_seconds=RARELY_SECONDS, tick_argument="moment")
     worker().work()
     mine = Schedule.objects.get()
 
