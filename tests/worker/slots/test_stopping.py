@@ -569,7 +569,7 @@ def wait_in_commit():
     ],
 )
 def test_queries_work_again_whatever_becomes_of_the_cancel_request(make_slots, monkeypatch, wait, route, request_is):
-    cancel, seen = query_cancel._cancel, []
+    cancel, seen = mock.Mock(wraps=query_cancel._cancel), []
     ways_to_cancel = {
         "obeyed": cancel,
         "too early": lambda wrapper, raw: monkeypatch.setattr(query_cancel, "_cancel", cancel),
@@ -595,6 +595,7 @@ def test_queries_work_again_whatever_becomes_of_the_cancel_request(make_slots, m
         time_out(job)
 
     assert (seen, [mark.note for mark in Mark.objects.all()]) == ([TaskTimeout], ["cleaned"])
+    assert cancel.called == (request_is in ("obeyed", "too early"))
 
 
 def test_a_savepoint_whose_rollback_is_interrupted_is_not_committed(make_slots):
@@ -609,20 +610,28 @@ def test_a_savepoint_whose_rollback_is_interrupted_is_not_committed(make_slots):
     assert not Mark.objects.exists()
 
 
-def test_a_soft_timeout_is_not_raised_while_a_transaction_ends(make_slots):
-    is_committing, may_commit = threading.Event(), threading.Event()
+@pytest.mark.parametrize("method", ["set_autocommit", "commit"])
+def test_a_soft_timeout_is_not_raised_while_a_transaction_begins_or_ends(make_slots, method):
+    is_inside, may_continue = threading.Event(), threading.Event()
 
     def work():
-        commit = connection.commit
-        connection.commit = lambda: (is_committing.set(), may_commit.wait(PATIENCE_SECONDS), commit())
+        connection.ensure_connection()
+        original = getattr(connection, method)
+
+        def wait_first(*args, **kwargs):
+            is_inside.set()
+            may_continue.wait(PATIENCE_SECONDS)
+            original(*args, **kwargs)
+
+        setattr(connection, method, wait_first)
         with transaction.atomic():
             Mark.objects.create(note="saved")
 
     job = submit(make_slots(1), partial(call_with_soft_timeout, work, 600, TimeoutError))
-    assert is_committing.wait(PATIENCE_SECONDS)
+    assert is_inside.wait(PATIENCE_SECONDS)
 
     job.soft_timeout.expire()
-    may_commit.set()
+    may_continue.set()
 
     assert (ended(job).error, Mark.objects.count()) == (None, 1)
 
