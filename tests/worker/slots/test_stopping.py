@@ -637,7 +637,7 @@ def test_a_soft_timeout_is_not_raised_while_a_transaction_begins_or_ends(make_sl
 
 
 @pytest.mark.parametrize("uses_runner", [False, True])
-def test_a_loop_that_a_library_runs_is_left_for_the_cleanup(make_slots, uses_runner):
+def test_a_loop_on_the_tasks_own_stack_is_cancelled_first(make_slots, uses_runner):
     is_waiting, seen = threading.Event(), []
 
     async def dispatch():
@@ -650,10 +650,35 @@ def test_a_loop_that_a_library_runs_is_left_for_the_cleanup(make_slots, uses_run
             try:
                 (runner.run if uses_runner else runner.get_loop().run_until_complete)(dispatch())
             finally:
-                seen.append(seen.pop().done())
+                seen.append(seen.pop().cancelled())
 
     job = submit(make_slots(2), work)
     wait_until(lambda: is_waiting.is_set() and frames_of(job.task_call.thread)[0].f_code.co_name == "select")
+
+    time_out(job)
+
+    assert seen == [True]
+
+
+@pytest.mark.browser  # Playwright installs greenlet.
+def test_a_loop_in_another_greenlet_is_left_for_the_cleanup(make_slots):
+    from greenlet import greenlet
+
+    seen = []
+
+    async def dispatch():
+        seen.append(asyncio.current_task())
+        await asyncio.Event().wait()
+
+    def work():
+        with asyncio.Runner() as runner:
+            try:
+                greenlet(runner.run).switch(dispatch())
+            finally:
+                seen.append(seen.pop().done())
+
+    job = submit(make_slots(2), work)
+    wait_until(lambda: seen and frames_of(job.task_call.thread)[0].f_code.co_name == "select")
 
     time_out(job)
 
