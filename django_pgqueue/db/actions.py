@@ -355,6 +355,15 @@ SELECT id, false AS was_running
    FOR UPDATE SKIP LOCKED
 """
 
+LOCK_MANY_SQL = """
+SELECT id, status
+  FROM django_pgqueue_job
+ WHERE id = ANY(%(ids)s::bigint[])
+   AND status COLLATE "C" = ANY(%(statuses)s::text[])
+ ORDER BY id
+   FOR NO KEY UPDATE SKIP LOCKED
+"""
+
 LOCK_ONE_SQL = """
 SELECT status
   FROM django_pgqueue_job
@@ -517,6 +526,28 @@ def move_to(queue_name: str | None, priority: int | None) -> Action:
 
     explain = partial(_count, sql=STILL_MOVABLE_SQL, queue_name=queue_name, priority=priority)
     return Action(move, MOVE_STATUSES, explain=explain)
+
+
+def while_selected(action: Action, statuses: Mapping[int, str], recheck: Callable[[set[int]], set[int]]) -> Action:
+    """
+    Return *action* such that it skips the jobs that have left the selection by the time they are locked.
+
+    *statuses* are those in which the jobs were selected. *recheck* gets the ids of the jobs whose status has changed
+    since, and returns those that are still selected.
+    """
+    left: set[int] = set()
+
+    def change(connection: Connection, ids: Sequence[int], by: str = "") -> ChangedJobs:
+        parameters = {"ids": list(ids), "statuses": [status.value for status in action.from_statuses]}
+        locked = fetch(connection, LOCK_MANY_SQL, parameters)
+        if moved := {job_id for job_id, status in locked if status != statuses[job_id]}:
+            left.update(moved - recheck(moved))
+        return action.change(connection, [job_id for job_id, _ in locked if job_id not in left], by)
+
+    def explain(connection: Connection, ids: Sequence[int]) -> tuple[int, int]:
+        return action.count_unchanged(connection, [job_id for job_id in ids if job_id not in left])
+
+    return action._replace(statement=change, explain=explain)
 
 
 def lock_one(connection: Connection, job_id: int) -> str | None:

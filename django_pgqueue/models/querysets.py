@@ -60,6 +60,7 @@ class Changed(NamedTuple):
 
 
 EachBatch = Callable[[set[int]], object]
+Batch = dict[int, str]  # The status in which each job was selected, by id.
 
 
 class JobQuerySet(QueueQuerySet[M]):
@@ -71,7 +72,7 @@ class JobQuerySet(QueueQuerySet[M]):
     Actions work in batches, each in its own transaction unless the caller has one open. They don't wait for locks: jobs
     that another transaction has locked are counted as busy. *each_batch* is called in each batch's transaction with the
     ids of the changed jobs, so that its writes commit together with the change. *by* names the operator in the jobs'
-    history.
+    history. A job whose status changes before it is locked is skipped unless it still matches the filters.
     """
 
     _is_dry_run = False
@@ -204,8 +205,8 @@ class JobQuerySet(QueueQuerySet[M]):
         editor = editor_for(changes, args, kwargs, keep_time)
         keyed = [
             (job.id, job.task_path, job.keys.job_key, job.if_exists)
-            for ids in self.using(using)._batches_of_ids(status__in=actions.REQUEUE.from_statuses)
-            for job in editor.preview(connections[using], ids)
+            for batch in self.using(using)._batches(status__in=actions.REQUEUE.from_statuses)
+            for job in editor.preview(connections[using], [*batch])
             if job.keys.job_key is not None
         ]
         return self._change(editor.action, each_batch, by, self._left_out(keyed))
@@ -251,9 +252,9 @@ class JobQuerySet(QueueQuerySet[M]):
             output_field=models.DateTimeField(),
         )
         deleted = 0
-        for ids in self.using(using)._batches_of_ids(status__in=statuses, finished_at__lt=age):
+        for batch in self.using(using)._batches(status__in=statuses, finished_at__lt=age):
             with transaction.atomic(using=using, savepoint=self._is_dry_run):
-                deleted += pruning.delete_finished(connections[using], ids, statuses, seconds, keep_blocking=True)
+                deleted += pruning.delete_finished(connections[using], [*batch], statuses, seconds, keep_blocking=True)
                 if self._is_dry_run:
                     transaction.set_rollback(True, using=using)
         return deleted
@@ -292,7 +293,8 @@ class JobQuerySet(QueueQuerySet[M]):
             job.pk: start + seconds * index / len(jobs) for index, job in enumerate(jobs) if not job.lane_waits
         }
         action = actions.requeue_with(keep_time, due_times)
-        results = [self._apply(action, ids, each_batch, by) for ids in _chunks([job.pk for job in jobs])]
+        batches = _chunks([(job.pk, job.status) for job in jobs])
+        results = [self._apply(action, batch, each_batch, by) for batch in batches]
         return _add(Changed(0, 0, 0, key_held), *results)
 
     def _requeue_order(self) -> tuple[list[Any], int]:
@@ -302,7 +304,7 @@ class JobQuerySet(QueueQuerySet[M]):
         live = self._all().filter(status__in=LIVE, task_path=OuterRef("task_path"), job_key=OuterRef("job_key"))
         # Counted, because with a LIMIT the planner may scan the table for the first match.
         holders = Subquery(live.values(count=models.Func("pk", function="count")))
-        columns = ("pk", "priority", "lane_place", "lane_waits", "task_path", "job_key", "holders")
+        columns = ("pk", "status", "priority", "lane_place", "lane_waits", "task_path", "job_key", "holders")
         rows = set(jobs.annotate(holders=holders).values_list(*columns, named=True))
         by_key: dict[Any, Any] = {}
         for row in sorted(rows, key=lambda row: (-row.priority, row.lane_place or row.pk)):
@@ -327,14 +329,16 @@ class JobQuerySet(QueueQuerySet[M]):
     ) -> Changed:
         using = self._write_alias
         total = Changed(0, 0, 0)
-        for batch in self.using(using)._batches_of_ids():
-            ids = [job_id for job_id in batch if job_id not in superseded]
-            left_out = Changed(0, 0, 0, key_held=len(batch) - len(ids))
-            total = _add(total, left_out, self._apply(action, ids, each_batch, by))
+        for batch in self.using(using)._batches():
+            kept = {job_id: status for job_id, status in batch.items() if job_id not in superseded}
+            left_out = Changed(0, 0, 0, key_held=len(batch) - len(kept))
+            total = _add(total, left_out, self._apply(action, kept, each_batch, by))
         return total
 
-    def _apply(self, action: actions.Action, ids: list[int], each_batch: EachBatch | None, by: str) -> Changed:
+    def _apply(self, action: actions.Action, batch: Batch, each_batch: EachBatch | None, by: str) -> Changed:
+        ids = [*batch]
         if not self._is_dry_run:
+            action = actions.while_selected(action, batch, self._still_selected)
             return _change_batch(action, self._write_alias, ids, each_batch, by)
         changeable, key_held = action.count_unchanged(connections[self._write_alias], ids)
         running = self._all().filter(pk__in=ids, status=Status.RUNNING).count() if action is actions.CANCEL else 0
@@ -354,22 +358,29 @@ class JobQuerySet(QueueQuerySet[M]):
         # Not `db`, which may be a replica.
         return self._db or jobs_database(self.model)  # type: ignore[attr-defined]
 
-    def _batches_of_ids(self, **conditions: Any) -> Iterable[list[int]]:
+    def _batches(self, **conditions: Any) -> Iterable[Batch]:
         """
-        Yield the ids of this queryset in ascending batches, reading each batch lazily.
+        Yield the jobs of this queryset in batches of ascending ids, reading each batch lazily.
 
         *conditions* filter the jobs, unless the queryset is sliced, because Django can't filter a slice.
         """
         if self.query.is_sliced:
-            yield from _chunks(sorted(set(self.values_list("pk", flat=True))))
+            yield from _chunks(sorted(set(self.values_list("pk", "status"))))
             return
         last = 0
-        rows = self.filter(**conditions).order_by("pk").values_list("pk", flat=True)
+        rows = self.filter(**conditions).order_by("pk").values_list("pk", "status")
         rows.query.standard_ordering = True  # undoes a reverse(), which order_by() does not
-        # A set, because a queryset that joins the attempts has a row for each of them.
-        while ids := sorted(set(rows.filter(pk__gt=last)[:BATCH_ROWS])):
-            yield ids
-            last = ids[-1]
+        while batch := dict(rows.filter(pk__gt=last)[:BATCH_ROWS]):
+            yield batch
+            last = max(batch)
+
+    def _still_selected(self, ids: set[int]) -> set[int]:
+        """Return those of *ids* that match the filters now, whatever their position relative to a slice."""
+        jobs = self.using(self._write_alias)
+        jobs.query.clear_limits()
+        if not jobs.query.combinator:  # Django can't filter a union.
+            jobs = jobs.filter(pk__in=ids)
+        return ids.intersection(jobs.order_by().values_list("pk", flat=True))
 
 
 def editor_for(
@@ -449,5 +460,5 @@ def is_conflict(error: OperationalError) -> bool:
     return is_lock_conflict(error) or sqlstate_of(error) == "40001"
 
 
-def _chunks(ids: list[int]) -> Iterable[list[int]]:
-    return (ids[start : start + BATCH_ROWS] for start in range(0, len(ids), BATCH_ROWS))
+def _chunks(rows: list[tuple[int, str]]) -> Iterable[Batch]:
+    return (dict(rows[start : start + BATCH_ROWS]) for start in range(0, len(rows), BATCH_ROWS))

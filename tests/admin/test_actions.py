@@ -345,7 +345,7 @@ def test_confirmed_select_across_runs_in_batches(admin, monkeypatch):
     assert [entry[0] for entry in history()] == ids
     assert [Job.objects.get(pk=job.pk).status for job in others] == ["cancelled", "failed"]
     # Three batches: statements that grow with batches, not with rows.
-    assert len(statements) < 70
+    assert len(statements) < 75
 
 
 @pytest.mark.system
