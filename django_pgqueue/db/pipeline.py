@@ -25,6 +25,8 @@ from django_pgqueue.core.system import wait_until_ready
 from .base import PLACEHOLDER
 
 _HAS_PIPELINE_MODE = psycopg.capabilities.has_pipeline()  # since libpq 14
+# The watchdog ends a wait by shutting down the socket. On Windows that doesn't wake select(), but the next read fails.
+WAIT_SECONDS = 1.0
 
 
 class Statement:
@@ -146,7 +148,7 @@ class Pipeline:
         return self._pgconn.get_result()
 
     def _wait(self, *, or_writable: bool = False) -> None:
-        wait_until_ready([self._pgconn.socket], None, or_writable=or_writable)
+        wait_until_ready([self._pgconn.socket], WAIT_SECONDS, or_writable=or_writable)
         self._pgconn.consume_input()
 
     def _raise_first_error(self, results: Sequence[PGresult]) -> None:

@@ -6,6 +6,7 @@ import sys
 from datetime import UTC, datetime
 from io import BytesIO, TextIOWrapper
 
+import psycopg
 import pytest
 from console import wait_until
 from django.contrib import admin
@@ -14,8 +15,11 @@ from django.core.management import call_command, load_command_class
 from django.test import Client
 from shop import tasks
 
+from django_pgqueue.db.base import execute, fetch
+from django_pgqueue.db.connection import Session
 from django_pgqueue.models import Job, Schedule
 from django_pgqueue.testing import run_jobs
+from django_pgqueue.worker.threads import Watchdog
 
 
 def redirected(*arguments):
@@ -100,3 +104,15 @@ def test_the_admin_shows_its_pages_and_requeues(dead_letter):
     client.post("/admin/django_pgqueue/job/", {"action": "requeue", "_selected_action": dead_letter})
 
     assert Job.objects.get().status == "pending"
+
+
+def test_the_watchdog_ends_a_wait_for_the_database():
+    session = Session("default", "test", limit_seconds=1)
+    watchdog = Watchdog([session])
+    watchdog.start()
+
+    with pytest.raises(psycopg.OperationalError), session.transaction() as connection:
+        execute(connection, "SET statement_timeout = 0")
+        fetch(connection, "SELECT pg_sleep(3600)", {})
+
+    watchdog.stop()
