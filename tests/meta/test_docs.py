@@ -218,7 +218,7 @@ def test_documented_model_attributes_exist(model):
 
 
 def test_kinds_of_problems():
-    sources = [*(PACKAGE / "problems").glob("*.py"), PACKAGE / "monitoring" / "doctor.py"]
+    sources = [*(PACKAGE / "problems").glob("*.py"), *PACKAGE.glob("m*/**/doctor.py")]
     kinds = {kind for path in sources for kind in re.findall(r'Problem\(\s*"(\w+)"', path.read_text())}
     computed = {"overdue_recovery", "overdue_expiry", "overdue_pruning"}
 

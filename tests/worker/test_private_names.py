@@ -42,6 +42,16 @@ def test_a_worker_refuses_to_start_and_touches_no_job(monkeypatch, package, owne
     assert row(int(job.id), "status", "claim_version") == ("pending", 0)
 
 
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("flags", [[], ["--tasks"]])
+def test_doctor_reports_it_before_a_deploy(monkeypatch, capsys, flags):
+    with monkeypatch.context() as patch, pytest.raises(SystemExit, match="1"):
+        patch.delattr(sync.SyncToAsync, "threadlocal")
+        call_command("pgqueue", "doctor", *flags)
+
+    assert capsys.readouterr().out.startswith("ERROR    This version of django_pgqueue can't run jobs with asgiref")
+
+
 WITHOUT_NAMES = """
 import asgiref.sync, django
 from django.db.backends.base.base import BaseDatabaseWrapper

@@ -4,7 +4,8 @@ from typing import Any
 
 from django_pgqueue.core.text import escape_line
 from django_pgqueue.monitoring.doctor import examine, examine_tasks
-from django_pgqueue.problems.problem import Severity
+from django_pgqueue.problems.problem import Problem, Severity
+from django_pgqueue.worker import private_names
 
 from .base import Invocation, add_subcommand
 
@@ -23,6 +24,8 @@ def add_subcommands(subparsers: Any) -> None:
 def doctor(command: Invocation) -> None:
     database = command.backend.database
     found = examine_tasks(database) if command.options["tasks"] else examine(database)
+    if message := private_names.incompatibility():
+        found.insert(0, Problem("incompatible_package", Severity.ERROR, message, "Workers refuse to start until then."))
     rows = [
         {
             "text": f"{problem.severity.upper():<8} {escape_line(problem.text)}"
