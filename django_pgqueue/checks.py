@@ -15,7 +15,7 @@ System checks.
     W002  another app's ``runworker`` command overrides this app's
     W003  the broker's transport doesn't guarantee confirmations and order
     W004  the jobs' database has several hosts, and connections may reach a standby
-    W005  a module has a schedule, but workers don't import it
+    W005  a module has a schedule, but no tasks module imports it
     W006  a key of TASKS[alias] is misplaced or misspelled, and has no effect
     W007  django-cacheops caches queries of the app's tables
     W008  REUSE_CONNECTIONS is off, but a database backend has its own pool
@@ -258,7 +258,7 @@ def check_app_is_shared(app_configs: Any = None, **kwargs: Any) -> Iterable[Chec
 def check_schedules_are_imported(app_configs: Any = None, **kwargs: Any) -> Iterable[CheckMessage]:
     for name, advice in dormant_schedule_modules(are_imported=False).items():
         yield Warning(
-            f"The schedules in {name} do not run: workers do not import it.", hint=advice, id=f"{PREFIX}.W005"
+            f"The schedules in {name} do not run: no tasks module imports it.", hint=advice, id=f"{PREFIX}.W005"
         )
 
 

@@ -208,13 +208,14 @@ def import_task_modules() -> bool:
     return not errors
 
 
-def import_errors() -> dict[str, BaseException]:
+def import_errors(*, with_sources: bool = True) -> dict[str, BaseException]:
     """Import the tasks of each app, and return the errors by the name of the app."""
     errors = {}
     for config in apps.get_app_configs():
         try:
             if hasattr(config, "task_prefix"):
-                cast(TaskSource, config).import_tasks()
+                if with_sources:
+                    cast(TaskSource, config).import_tasks()
             elif config.module is not None and module_has_submodule(config.module, "tasks"):
                 import_module(f"{config.name}.tasks")
         except BaseException as error:  # Rust extensions raise their own, and some modules call sys.exit()
@@ -225,6 +226,11 @@ def import_errors() -> dict[str, BaseException]:
     return errors
 
 
+def source_skips_checks() -> bool:
+    """Return whether a `TaskSource` asks workers to start as with ``--skip-checks``."""
+    return any(getattr(source, "skips_checks", False) for source in _sources().values())
+
+
 def known_task_paths() -> list[str]:
     """Return the paths of the tasks that `import_task_modules` has imported or a source has, in alphabetical order."""
     modules = [sys.modules.get(f"{config.name}.tasks") for config in apps.get_app_configs()]
@@ -233,12 +239,12 @@ def known_task_paths() -> list[str]:
     return sorted({task.module_path for task in tasks if isinstance(task, Task)} | provided)
 
 
-# ---- schedules in modules that no worker imports
+# ---- schedules in modules that no tasks module imports
 
 
 def dormant_schedule_modules(*, are_imported: bool) -> dict[str, str]:
     """
-    Return the modules that use ``@schedule`` but that workers don't import, each with a hint. Import nothing.
+    Return the modules that use ``@schedule`` but that the tasks don't import, each with a hint. Import nothing.
 
     In a worker the tasks *are_imported*, so the answer is exact. Other processes import further modules, such as views,
     so there the import statements are followed statically.

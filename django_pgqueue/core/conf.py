@@ -291,6 +291,14 @@ def script_prefix() -> str | None:
     return settings.FORCE_SCRIPT_NAME
 
 
+def has_urls() -> bool:
+    return bool(getattr(settings, "ROOT_URLCONF", None))
+
+
+def request_middleware() -> list[str]:
+    return list(settings.MIDDLEWARE or ())
+
+
 def configured_loggers() -> set[str]:
     """Return the names of the loggers in the project's LOGGING setting."""
     return set(settings.LOGGING.get("loggers", ())) if isinstance(settings.LOGGING, dict) else set()

@@ -62,7 +62,7 @@ from django_pgqueue.db.claim import EarlierAttempt
 from django_pgqueue.exceptions import DECISIONS, Interruption, TaskTimeout, UnstorableResult
 from django_pgqueue.tasks import MAX_TIMEOUT_SECONDS, rerouted
 
-from . import job_updates, middleware, results, tracing
+from . import job_updates, middleware, results, startup, tracing
 from .current import NO_ATTEMPT, CurrentAttempt, current
 from .quota_use import QuotaUse
 
@@ -206,6 +206,9 @@ def _traced(job: ClaimedJob, plain: Steps) -> Steps:
 def _steps(job: ClaimedJob, backoff: Backoff | None, earlier: Sequence[EarlierAttempt], executor: Executor) -> Steps:
     if job.start_by is not None and time.monotonic() >= job.start_by:
         return FinishedAttempt(job, Expired(job.claim), None, None, 0.0)
+    if (imports := startup.late_imports) is not None:
+        yield Needs.THREAD
+        imports.wait_for_urls()
     if (task := registry.already_found(job.task_path)) is None:
         yield Needs.THREAD
         try:
@@ -215,6 +218,8 @@ def _steps(job: ClaimedJob, backoff: Backoff | None, earlier: Sequence[EarlierAt
             reason = f"{ErrorRecord.of(error).summary.rstrip('.')}. If the task is new, restart the worker."
             outcome = Released(job.claim, unknown_task_delay(job.releases), reason=reason)
             return FinishedAttempt(job, outcome, None, error, 0.0)
+        if imports is not None:
+            imports.wait_for_urls(imports.REMAINING_TASKS_SECONDS)
     try:
         args, kwargs = serialization.decode_call(job.args, job.kwargs, job.arg_types)
     except ValueError as error:

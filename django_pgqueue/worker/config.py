@@ -54,6 +54,8 @@ class WorkerConfig:
     max_time: float | None = None  # the worker then stops as it does on SIGTERM
     heartbeat: float | None = None  # lets tests renew and recover often, without the short timeouts of a short lease
     run_schedules: bool = True  # the option; if false, no worker enqueues ticks
+    imports_urls: bool = False  # see `core.web_modules`; off under earlier supervisors, which don't allow for it
+    overrun: float | None = None  # see `timeout_grace`
 
     def to_json(self) -> str:
         return json.dumps(asdict(self))
@@ -77,6 +79,11 @@ class WorkerConfig:
         """How many connections the worker uses when every running task has one."""
         task_connections = min(self.max_connections or self.concurrency, self.concurrency)
         return SUPERVISOR_CONNECTIONS + self.processes * (1 + task_connections)
+
+    @property
+    def timeout_grace(self) -> float:
+        """The grace period after a task's timeout. ``--reload`` shortens only that of a shutdown."""
+        return self.grace if self.overrun is None else self.overrun
 
     @property
     def renewal_interval(self) -> float:

@@ -32,8 +32,9 @@ LAST_NOTE = " (more emails about this task are left out for up to ten minutes)"
 
 
 @contextmanager
-def sending_in_background(may_wait: Callable[[], bool]) -> Iterator[None]:
+def sending_in_background(may_wait: Callable[[], bool]) -> Iterator[list["DeadLetterMail"]]:
     """Divert the email inside this block. On exit, send what is waiting; see `CallThread.finish` for *may_wait*."""
+    mails = []
     with ExitStack() as stack:
         for handler in set(handlers_of(FRAMEWORK_LOGGER, logger.name)):
             if isinstance(handler, AdminEmailHandler):
@@ -41,7 +42,8 @@ def sending_in_background(may_wait: Callable[[], bool]) -> Iterator[None]:
                 handler.addFilter(mail)  # It comes last, so it sees only what the project's filters have let through.
                 stack.callback(handler.removeFilter, mail)
                 stack.callback(mail.finish, may_wait)
-        yield
+                mails.append(mail)
+        yield mails
 
 
 class DeadLetterMail(logging.Filter):
@@ -68,6 +70,10 @@ class DeadLetterMail(logging.Filter):
             if number <= MAX_EMAILS:
                 self._send(copy(record), LAST_NOTE if number == MAX_EMAILS else "")
         return False
+
+    def flush(self, until: float) -> None:
+        if self._thread is not None:
+            self._thread.flush(until)
 
     def finish(self, may_wait: Callable[[], bool]) -> None:
         until = clock.now() + threads.HUNG_AFTER_SECONDS

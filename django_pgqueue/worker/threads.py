@@ -136,6 +136,12 @@ class CallThread:
             else:
                 self._calls.put(call)
 
+    def flush(self, until: float) -> None:
+        """Wait for the calls that are queued now, at most until the monotonic time *until*."""
+        is_done = threading.Event()
+        self.add([(is_done.set,)])
+        is_done.wait(max(until - clock.now(), 0.0))
+
     def finish(self, may_wait: Callable[[], bool]) -> bool:
         """
         Run the queued calls and stop the thread. Return whether it has stopped.

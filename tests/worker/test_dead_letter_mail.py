@@ -19,7 +19,7 @@ from django_pgqueue.models import Job
 from django_pgqueue.worker import threads
 from django_pgqueue.worker.dead_letter_mail import LAST_NOTE, MAX_EMAILS, PERIOD_SECONDS, sending_in_background
 from tests.support.app.buggy_tasks import log_in
-from tests.support.app.worker_tasks import leave_mark, mark_and_wait_for
+from tests.support.app.worker_tasks import end_process_at_once, leave_mark, mark_and_wait_for
 from tests.support.documents import DOCS, ROOT, blocks
 from tests.support.helpers import PATIENCE_SECONDS, wait_until
 from tests.support.workers import barrier, wait_for_mark, wait_for_status
@@ -211,3 +211,16 @@ class TestTheManualsSetting:
         assert (worker.wait() if flags else worker.stop()) == 0
         [body] = server.bodies
         assert f"Task id={result.id} " in body and "SIGKILL" in body
+
+    @pytest.mark.parametrize("flags", [["--burst"], ["--max-jobs=1"]], ids=["burst", "recycling"])
+    def test_successive_crashes_are_each_reported_while_a_long_job_runs(self, server, start, flags):
+        ids = [end_process_at_once.using(max_attempts=1, priority=9).enqueue(1).id for _ in range(3)]
+        with barrier(1):
+            mark_and_wait_for.enqueue("started", 1)
+            worker = start("--concurrency=1", *flags)
+
+            wait_for_mark("started")
+            wait_until(lambda: len(server.bodies) >= 3)
+
+        worker.stop()
+        assert [sum(f"Task id={each} " in body for body in server.bodies) for each in ids] == [1, 1, 1]

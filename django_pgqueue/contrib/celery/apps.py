@@ -20,10 +20,18 @@ class CeleryConfig(AppConfig):
         reporting.connect()
         results.wrap_methods()
 
+    @property
+    def skips_checks(self) -> bool:
+        from . import conf
+
+        return conf.skips_checks()
+
     def import_tasks(self) -> None:
         from . import beat, conf
 
-        beat.declare_schedules(conf.loaded_app())
+        app = conf.loaded_app()
+        conf.import_urls()  # Loading the app leaves them out while a tasks module hangs.
+        beat.declare_schedules(app)
 
     def find_task(self, name: str) -> Task | None:
         from . import conf, runner

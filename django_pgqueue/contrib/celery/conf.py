@@ -1,6 +1,5 @@
 """Find the project's Celery app, and read the bridge's options from its ``broker_transport_options``."""
 
-import logging
 import os
 import threading
 from collections.abc import Mapping, Sequence
@@ -13,13 +12,10 @@ from celery.app.trace import setup_worker_optimizations
 from celery.fixups.django import DjangoFixup
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
-from django.urls import get_resolver
 from kombu.utils.imports import symbol_by_name
 
-from django_pgqueue import PgQueueBackend
+from django_pgqueue import PgQueueBackend, sources
 from django_pgqueue.compat import task_backends
-
-logger = logging.getLogger("django_pgqueue")
 
 SCHEME = "pgqueue:"
 MAX_PRIORITY = 100
@@ -127,6 +123,16 @@ def ignored_broker_setting(app: Celery) -> tuple[str, str] | None:
     )
 
 
+def skips_checks() -> bool:
+    """Whether ``celery worker`` would skip Django's system checks, and so what they import."""
+    return bool(os.environ.get("CELERY_SKIP_CHECKS"))
+
+
+def import_urls() -> None:
+    if not skips_checks():
+        sources.import_urls()
+
+
 def loaded_app() -> Celery:
     """Return the app after importing its tasks, as ``celery worker`` does."""
     app = get_app()
@@ -144,9 +150,5 @@ def _load(app: Celery) -> None:
                 signals.import_modules.disconnect(fixup.on_import_modules)
                 signals.import_modules.disconnect(fixup.on_import_modules, sender=each)
     app.loader.import_default_modules()
-    if getattr(settings, "ROOT_URLCONF", None) and not os.environ.get("CELERY_SKIP_CHECKS"):
-        try:
-            get_resolver().url_patterns  # noqa: B018 (Celery's worker imports the views through the system checks)
-        except Exception:
-            logger.exception("The URLs cannot be imported, so Celery tasks that only views import don't run.")
+    import_urls()  # Views may define tasks and beat entries, so they come before the app is finalized.
     setup_worker_optimizations(app)

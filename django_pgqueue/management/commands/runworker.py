@@ -79,6 +79,10 @@ class Command(BaseCommand):
         parser = super().create_parser(prog_name, subcommand, **kwargs)
         parser.epilog = EXAMPLES  # set here because django-configurations' create_parser() takes no kwargs
         parser.formatter_class = argparse.RawDescriptionHelpFormatter
+        for action in parser._actions:
+            if action.dest == "skip_checks":  # call_command() sets that option by default, which must not count.
+                action.dest = "skip_imports"
+                action.help = "Skip system checks, and don't import the URLs and template libraries for jobs."
         return parser
 
     def add_arguments(self, parser: CommandParser) -> None:
@@ -204,6 +208,7 @@ class Command(BaseCommand):
             if not reloader.is_reloaded_worker():
                 raise SystemExit(reloader.Reloader().run())
             reloader.stop_with_reloader()
+        options.setdefault("skip_checks", options.get("skip_imports", False))
         return super().execute(*args, **options)
 
     def handle(self, *args: Any, **options: Any) -> None:
@@ -297,6 +302,8 @@ def _worker_config(flags: dict[str, Any]) -> WorkerConfig:
         interval=flags["interval"],
         max_time=flags["max_time"],
         grace=default_grace if flags["grace"] is None else flags["grace"],
+        overrun=GRACE_SECONDS if flags["grace"] is None else None,
+        imports_urls=not flags.get("skip_imports"),
         lease=options.lease_seconds,
         poll=options.poll_seconds,
         retention=options.retention_seconds,

@@ -27,7 +27,7 @@ from django_pgqueue.worker.claiming.claimer import Claimer
 from django_pgqueue.worker.claiming.owner_names import OwnerNames
 from django_pgqueue.worker.claiming.prefetch import Prefetch
 from django_pgqueue.worker.config import WorkerConfig
-from django_pgqueue.worker.dead_letter_mail import sending_in_background
+from django_pgqueue.worker.dead_letter_mail import DeadLetterMail, sending_in_background
 from django_pgqueue.worker.ipc import protocol
 from django_pgqueue.worker.ipc.claim_table import ClaimTable
 from django_pgqueue.worker.ipc.stack_file import StackFile
@@ -56,6 +56,7 @@ logger = logging.getLogger("django_pgqueue")
 
 # A suspect child claims nothing for this long. By then it is told to retire, unless there is no room for another.
 SUPERVISOR_REPLY_SECONDS = 1.0
+ALERT_SECONDS = 5.0  # The longest that the alerts about a crash delay the next child's first claim.
 INTERRUPT_GRACE_SECONDS = 2.0  # after the grace period, for interrupted tasks to exit and be finalized
 
 
@@ -96,7 +97,7 @@ class Child:
         # The supervisor's vital of the same name, as last seen. It is zero unless the worker is drained.
         self._drain_requested_at = 0.0
         self._recycling = RecyclingPolicy(config) if config.max_jobs or config.max_memory else None
-        self._deadlock = DeadlockDetector(config.grace)
+        self._deadlock = DeadlockDetector(config.timeout_grace)
         self._session = session = Session(config.database, application_name, on_connect=self._connected)
         self._login = login = LoginCheck(config.database, lambda at, check: self.loop.call_at(at, check))
         self._watchdog = Watchdog([session, login.session], on_tick=self._on_watchdog_tick)
@@ -144,17 +145,27 @@ class Child:
         )
         self._refresh_pauses_at(0.0)
 
-    def run(self) -> int:
+    def run(self, dead_letters: Sequence[int] = ()) -> int:
         """Run until stopped or, in burst mode, until no job is due. Return the exit code."""
-        with sending_in_background(self._may_wait), self._reporter.log.writing(self._may_wait):
+        with sending_in_background(self._may_wait) as mails, self._reporter.log.writing(self._may_wait):
             self._on_watchdog_tick()
             for component in (self._watchdog, self._slots, self._interrupter, self._reporter, self._commands):
                 component.start()
+            if dead_letters:
+                self._send_alerts(dead_letters, mails)
             while True:
                 pause = self.run_once()
                 if self.is_finished():
                     return self._shut_down()
                 self.loop.sleep(pause)
+
+    def _send_alerts(self, dead_letters: Sequence[int], mails: Sequence[DeadLetterMail]) -> None:
+        """Report the jobs that died with an earlier child. The next job may kill this one too, so it waits briefly."""
+        until = clock.now() + ALERT_SECONDS
+        self._reporter.report_dead_letters(dead_letters)
+        self._reporter.flush(until)
+        for mail in mails:
+            mail.flush(until)
 
     def run_slot(self) -> None:
         """Run the child's only slot on the calling thread, which is the main thread, until it takes no more jobs."""
@@ -281,7 +292,7 @@ class Child:
         loop = self.loop
         if loop.is_stopping:
             # A task that ignores its deadline only stops when the process exits, so don't wait for it.
-            overdue_at = clock.now() - self._config.grace
+            overdue_at = clock.now() - self._config.timeout_grace
             are_overdue = all(job.deadline < overdue_at for job in loop.jobs)
             return (not loop.outcomes and are_overdue) or self._has_outlasted_grace()
         if self._burst_rejection:

@@ -18,7 +18,6 @@ import threading
 from io import TextIOWrapper
 from typing import Any, NoReturn, TextIO
 
-from django_pgqueue import registry
 from django_pgqueue.core.outcomes import ErrorRecord
 from django_pgqueue.core.queues import worker_name_from_owner
 from django_pgqueue.core.system import register_at_fork, take_over_stdin
@@ -36,9 +35,10 @@ from django_pgqueue.worker.system import unix
 from .advice import log_advice
 from .breakpoints import explain_breakpoints
 from .exit import exit_after
+from .imports import ProjectImports
 from .lifecycle import Child
 from .project import discard_connections, name_task_sessions, set_up_project
-from .schedule_sync import IMPORT_SECONDS, ScheduleSync
+from .schedule_sync import ScheduleSync
 
 logger = logging.getLogger("django_pgqueue")
 
@@ -89,11 +89,7 @@ def _serve(commands: TextIO, handover: Handover | None) -> NoReturn:
     startup.remember()
     schedule_sync = ScheduleSync(config, worker_name_from_owner(start.owner))
     explain_breakpoints(config.backend)
-    if config.burst and not config.schedules:
-        _import_tasks()
-    else:
-        schedule_sync.start()
-        schedule_sync.wait_for_imports()
+    ProjectImports(config, schedule_sync.start_with).run()
     with startup.continued():
         _send_process_started(config)
     log_advice(config)
@@ -124,7 +120,7 @@ def _serve(commands: TextIO, handover: Handover | None) -> NoReturn:
     system.write_pipe(status_pipe, STARTED)
 
     def control() -> int:
-        code = child.run()
+        code = child.run(start.dead_letters)
         schedule_sync.stop()
         return code
 
@@ -159,15 +155,6 @@ def _restore_signals() -> None:
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     signal.signal(signal.SIGINT, signal.default_int_handler)
     unix.signal.pthread_sigmask(unix.signal.SIG_UNBLOCK, STOP_SIGNALS)
-
-
-def _import_tasks() -> None:
-    """Import the modules that may connect receivers, in a burst worker, which has no `ScheduleSync` to do that."""
-    thread = threading.Thread(
-        target=startup.continued()(registry.import_task_modules), name="pgqueue-import", daemon=True
-    )
-    thread.start()
-    thread.join(IMPORT_SECONDS)
 
 
 def _send_process_started(config: WorkerConfig) -> None:

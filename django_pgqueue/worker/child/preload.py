@@ -25,6 +25,7 @@ from django_pgqueue.worker.ipc.fork_server import PR_SET_PDEATHSIG
 from django_pgqueue.worker.launch import Handover
 from django_pgqueue.worker.system import prctl, unix
 
+from .imports import preload_remaining
 from .project import discard_connections, set_up_project
 
 MAX_DESCRIPTORS = 32  # The most file descriptors that a request to fork can pass.
@@ -48,10 +49,15 @@ def serve_forks(handover: Handover | None = None) -> None:
             launch.relaunch(command, Handover(line, True, reason), channel.fileno(), ())
 
         request = json.loads(line)
-        set_up_project(WorkerConfig.from_json(request["config"]), request["python_path"], relaunch, handover)
-        _preload()
-        obstacles = [*_running_threads(), *_open_connections(channel)]
-        _send(channel, obstacles=obstacles)
+        config = WorkerConfig.from_json(request["config"])
+        set_up_project(config, request["python_path"], relaunch, handover)
+        is_complete = import_task_modules()
+        obstacles = _prepare_to_fork(channel)
+        # Each child retries the tasks that failed, and must read their schedules before it imports the URLs.
+        if has_urls := config.imports_urls and is_complete and not obstacles:
+            preload_remaining(config)
+            obstacles = _prepare_to_fork(channel)
+        _send(channel, obstacles=obstacles, has_urls=has_urls)
         while not obstacles and (descriptors := unix.socket.recv_fds(channel, 1, MAX_DESCRIPTORS)[1]):
             stdin, *others = descriptors
             try:
@@ -70,8 +76,8 @@ def serve_forks(handover: Handover | None = None) -> None:
     os._exit(0)
 
 
-def _preload() -> None:
-    import_task_modules()
+def _prepare_to_fork(channel: socket.socket) -> list[str]:
+    """Clean up after imports, and describe what still makes forking unsafe."""
     discard_connections()
     for stream in (sys.stdout, sys.stderr):  # Flush them, or each child would repeat the buffered output.
         with suppress(AttributeError, OSError, ValueError):
@@ -79,6 +85,7 @@ def _preload() -> None:
     # A collection writes to every object that it examines, which would copy the shared pages.
     gc.collect()
     gc.freeze()
+    return [*_running_threads(), *_open_connections(channel)]
 
 
 def _running_threads() -> list[str]:

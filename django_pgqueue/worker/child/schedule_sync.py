@@ -1,9 +1,7 @@
 """
-Import the project's tasks and declare their schedules in the database, on a thread in each child.
+Declare the project's schedules in the database, on a thread in each child.
 
-The supervisor enqueues scheduled jobs, but it also renews leases, so it must not import project code: an import can
-hang. In a child, a hanging import only delays the first jobs by a few seconds. They wait because they would import the
-same modules concurrently, and Python can then give one thread a partially initialized module.
+The supervisor enqueues scheduled jobs, but it also renews leases, so it must not import the tasks: an import can hang.
 """
 
 import logging
@@ -11,7 +9,7 @@ import os
 import threading
 from collections.abc import Iterable
 from contextlib import suppress
-from typing import Any
+from typing import Any, NamedTuple
 
 import psycopg
 
@@ -20,16 +18,21 @@ from django_pgqueue.compat import InvalidTask, task_backends
 from django_pgqueue.core.conf import Options
 from django_pgqueue.db.connection import Session
 from django_pgqueue.db.declarations import declare, named_after_tasks
-from django_pgqueue.execution import startup
-from django_pgqueue.registry import dormant_schedule_modules, import_task_modules
+from django_pgqueue.registry import dormant_schedule_modules
 from django_pgqueue.schedules import declared
 from django_pgqueue.worker.config import WorkerConfig
 from django_pgqueue.worker.threads import RestartingThread
 
 logger = logging.getLogger("django_pgqueue")
 
-IMPORT_SECONDS = 10.0
 REPEAT_SECONDS = 30.0  # the tables may not exist yet, or a restore may have lost the declaration
+
+
+class DeclaredSchedules(NamedTuple):
+    """The result of `definitions_of`. It *is_complete* if all tasks could be imported."""
+
+    definitions: dict[str, dict[str, Any]]
+    is_complete: bool
 
 
 class ScheduleSync(RestartingThread):
@@ -39,12 +42,16 @@ class ScheduleSync(RestartingThread):
         super().__init__("pgqueue-schedule-sync")
         self._config = config
         self._worker = worker
-        self._has_imported = threading.Event()
+        self._schedules = DeclaredSchedules({}, is_complete=False)
         self._is_due = threading.Event()
         self._is_stopping = False
 
+    def start_with(self, schedules: DeclaredSchedules) -> None:
+        self._schedules = schedules
+        self.start()
+
     def stop(self) -> None:
-        """Ask the thread to exit after the current import or write."""
+        """Ask the thread to exit after the current write."""
         self._is_stopping = True
         self._is_due.set()
 
@@ -52,26 +59,8 @@ class ScheduleSync(RestartingThread):
         """Write the declaration again if it is missing, as it may be after a failover. Thread-safe."""
         self._is_due.set()
 
-    def wait_for_imports(self) -> None:
-        """Wait until the tasks are imported, for at most IMPORT_SECONDS."""
-        if not self._has_imported.wait(IMPORT_SECONDS):
-            logger.warning(
-                "The project's tasks are still being imported after %.0f s. Jobs run in the meantime, but this "
-                "worker's schedules wait for the import.",
-                IMPORT_SECONDS,
-            )
-
     def work(self) -> None:
-        with startup.continued():
-            is_complete = import_task_modules()
-        try:  # Read them before any job runs, because a job may import a module that declares further schedules.
-            definitions = definitions_of(self._config.backend)
-            for name, hint in dormant_schedule_modules(are_imported=True).items() if is_complete else ():
-                logger.warning(
-                    "The schedules in %s do not run because workers do not import that module. %s", name, hint
-                )
-        finally:
-            self._has_imported.set()
+        definitions, is_complete = self._schedules
         session = Session(self._config.database, f"pgqueue schedules {os.getpid()}")
         has_declared = False
         while True:
@@ -93,6 +82,13 @@ class ScheduleSync(RestartingThread):
                 self._is_due.wait(None if has_declared and not definitions else REPEAT_SECONDS)
             if self._is_stopping:
                 return
+
+
+def read_schedules(backend: str, *, is_complete: bool) -> DeclaredSchedules:
+    """Call this right after importing the tasks. The URLs or a job may import modules with further schedules."""
+    for name, hint in dormant_schedule_modules(are_imported=True).items() if is_complete else ():
+        logger.warning("The schedules in %s do not run because no tasks module imports it. %s", name, hint)
+    return DeclaredSchedules(definitions_of(backend), is_complete)
 
 
 def definitions_of(backend: str) -> dict[str, dict[str, Any]]:

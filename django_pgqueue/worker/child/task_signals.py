@@ -75,6 +75,9 @@ class OutcomeReporter:
         """
         self._receivers.add((attempt.send_task_finished_for_dead_letter, job_id, self._backend) for job_id in job_ids)
 
+    def flush(self, until: float) -> None:
+        self._receivers.flush(until)
+
     def stop(self, may_wait: Callable[[], bool]) -> None:
         """Wait for the pending calls, or until *may_wait*, called once a second, returns false."""
         if not self._receivers.finish(may_wait):

@@ -10,7 +10,8 @@ The two communicate over a socket on the server's standard input. A restarted se
 rules of `protocol` apply:
 
 1. The supervisor sends ``{"config": ..., "python_path": ...}``, as in a `StartMessage`.
-2. The server replies ``{"obstacles": [...]}``: what makes forking unsafe, if anything.
+2. The server replies ``{"obstacles": [...], "has_urls": ...}``: what makes forking unsafe, if anything, and whether it
+   was still safe before the server imported the URLs.
 3. For each child, the supervisor sends one byte with descriptors attached. The first is the child's standard input.
 4. The server replies ``{"pid": ..., "descriptors": [...]}`` with the child's numbers for the others, or
    ``{"error": ...}``.
@@ -25,6 +26,7 @@ import sys
 import threading
 import time
 from contextlib import suppress
+from dataclasses import replace
 from typing import IO, Any
 
 from django_pgqueue.core import clock
@@ -122,11 +124,17 @@ class ForkServer(Launcher):
                 self._disable(f"the project is still being imported after {LOAD_SECONDS:.0f} s")
             return
         try:
-            obstacles = server.receive()["obstacles"]
+            reply = server.receive()
         except OSError:
             self._disable("the fork server died while importing the project")
             return
-        if obstacles:
+        obstacles = reply["obstacles"]
+        if obstacles and reply.get("has_urls"):
+            text = "Importing the URLs and template libraries leaves %s, so each child imports them after the fork."
+            logger.info(text, " and ".join(obstacles))
+            self._config = replace(self._config, imports_urls=False)
+            self._discard()
+        elif obstacles:
             self._disable(
                 f"importing the project leaves {' and '.join(obstacles)}, which forked children cannot use safely. "
                 "Create threads and connections on first use, or in a receiver of worker_process_started"

@@ -13,6 +13,7 @@ import secrets
 import signal
 import subprocess
 import threading
+from collections.abc import Sequence
 from contextlib import suppress
 from math import inf
 from pathlib import Path
@@ -108,7 +109,7 @@ class ChildProcess:
     The child claims jobs under names prefixed with *owner*, which itself starts with *name*. *status_pipe* becomes
     readable when the child sends a message or dies. *is_retiring* means that the child claims no more jobs and exits
     after its last one. *is_suspect* means that it has asked to be replaced, as after interrupting a task. See `Vitals`
-    for *drain_requested_at*.
+    for *drain_requested_at*, and `StartMessage` for *dead_letters*.
     """
 
     def __init__(
@@ -117,6 +118,7 @@ class ChildProcess:
         name: str,
         drain_requested_at: float = 0.0,
         launcher: Launcher | None = None,
+        dead_letters: Sequence[int] = (),
         *,
         claims_jobs: bool = True,
     ) -> None:
@@ -160,6 +162,7 @@ class ChildProcess:
             wake_pipe=wake_pipe,
             python_path=os.environ.get("PYTHONPATH"),
             stats=stats_pipe,
+            dead_letters=tuple(dead_letters),
         )
         self._write(start_message.to_line())
         assert self._process.stdin is not None

@@ -53,6 +53,8 @@ class StartMessage(NamedTuple):
 
     *claim_table*, *status_pipe*, *wake_pipe*, *stats* and *stack_file* are inherited file descriptors. Supervisors of
     earlier releases don't provide the last two.
+
+    The child sends ``task_finished`` for the jobs *dead_letters* before it claims any; see `SendTaskFinished`.
     """
 
     config: WorkerConfig
@@ -65,6 +67,7 @@ class StartMessage(NamedTuple):
     vital_signs: int = 8  # The first release has eight, and doesn't send this field.
     stats: Inherited | None = None
     stack_file: Inherited | None = None
+    dead_letters: tuple[int, ...] = ()
 
     def to_line(self) -> bytes:
         values = self._asdict()
@@ -75,6 +78,7 @@ class StartMessage(NamedTuple):
     def from_line(cls, line: str) -> "StartMessage":
         values = json.loads(line)
         values["config"] = WorkerConfig.from_json(values["config"])
+        values["dead_letters"] = tuple(values.get("dead_letters", ()))
         keys = {name: _WIRE_KEYS.get(name, name) for name in cls._fields}
         return cls(**{name: values[key] for name, key in keys.items() if key in values})
 

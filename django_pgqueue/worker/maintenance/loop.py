@@ -61,6 +61,7 @@ class MaintenanceThread(RestartingThread):
     Run the maintenance routines of the worker *name*. *children* returns its live child processes.
 
     *passed_at* is the monotonic time at which a burst's pass was complete, or ``inf``. *on_passed* is called then.
+    *loop_ok_at* returns the time of the slowest control loop's last iteration without a database error.
     """
 
     def __init__(
@@ -70,6 +71,7 @@ class MaintenanceThread(RestartingThread):
         children: Callable[[], list[ChildProcess]],
         drain: Drain | None = None,
         on_passed: Callable[[], object] = lambda: None,
+        loop_ok_at: Callable[[], float] = lambda: 0.0,
     ) -> None:
         super().__init__("pgqueue-maintenance")
         self.passed_at = NEVER
@@ -86,6 +88,7 @@ class MaintenanceThread(RestartingThread):
         self._is_check_requested = False
         self._checked_at = 0.0
         self._not_ready: set[Routine] = set()
+        self._read_loop_ok_at = loop_ok_at
         self._loop_ok_at = clock.now()
 
         self.stats_writer = StatsWriter(self.session)
@@ -271,6 +274,7 @@ class MaintenanceThread(RestartingThread):
 
     def _report_worker(self) -> float:
         config = self._config
+        self._loop_ok_at = max(self._loop_ok_at, self._read_loop_ok_at())
         blocked_since = [since for child in self._children() if (since := child.vitals().blocked_since)]
         report = workers.WorkerReport(
             name=self._worker_name,
@@ -280,7 +284,7 @@ class MaintenanceThread(RestartingThread):
             queues=str(config.queues),
             serves=json.dumps(asdict(config.queues)),
             concurrency=config.slots,
-            seconds_since_loop=clock.now() - self._last_healthy_iteration(),
+            seconds_since_loop=clock.now() - self._loop_ok_at,
             max_connections=config.connections,
             drained_at=self._drain.drained_at,
             is_claiming=self._is_claiming(),
@@ -293,17 +297,6 @@ class MaintenanceThread(RestartingThread):
             workers.report_worker(connection, report)
         self._was_claiming = report.is_claiming
         return min(config.renewal_interval * random.uniform(0.8, 1.0), workers.REPORT_SECONDS)
-
-    def _last_healthy_iteration(self) -> float:
-        """
-        Return the monotonic time of the slowest control loop's last iteration without a database error.
-
-        The time doesn't advance while a child is missing or hasn't completed an iteration yet.
-        """
-        timestamps = [child.vitals().database_ok_at for child in self._children()]
-        if len(timestamps) >= (1 if self._config.burst else self._config.processes):
-            self._loop_ok_at = max(self._loop_ok_at, min(timestamps))
-        return self._loop_ok_at
 
     def _deregister(self) -> None:
         try:

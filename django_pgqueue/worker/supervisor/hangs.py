@@ -151,4 +151,11 @@ class ChildMonitor:
         self._child.kill()
         if self._has_dumped and (stacks := self._child.stack_file.dumped()):
             self._has_dumped = False
-            logger.warning("The stacks of the tasks in child %s were:\n%s", self._child.pid, "\n".join(stacks))
+            _log_stacks(self._child.pid, "\n".join(stacks).rstrip())
+
+
+def _log_stacks(pid: int, stacks: str) -> None:
+    """Line breaks in a message are escaped, so attach the *stacks* where formatters expect a stack."""
+    if logger.isEnabledFor(logging.WARNING):
+        text = "The stacks of the tasks in child %s were:"
+        logger.handle(logger.makeRecord(logger.name, logging.WARNING, __file__, 0, text, (pid,), None, sinfo=stacks))

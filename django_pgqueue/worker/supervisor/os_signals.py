@@ -34,10 +34,8 @@ class ShutdownSignals(StopRequests):
         self._wakeup: Wakeup | None = None
 
     def watch(self) -> None:
-        """Install the handlers, unless they are already installed."""
-        if self._wakeup is not None:
-            return
-        self._wakeup = Wakeup()
+        """Install the handlers. Call this again after the system checks, whose imports may have replaced them."""
+        self._wakeup = self._wakeup or Wakeup()
         signal.set_wakeup_fd(self._wakeup.writer, warn_on_full_buffer=False)  # Python writes a byte for each signal
         for number in STOP_SIGNALS:
             signal.signal(number, self._on_signal)

@@ -15,7 +15,7 @@ from django_pgqueue.worker.config import WorkerConfig
 from django_pgqueue.worker.ipc.process import ChildProcess, ChildStatus, Launcher
 from django_pgqueue.worker.ipc.protocol import EXIT_REJECTED, EXIT_RETIRED
 from django_pgqueue.worker.maintenance.pause_watcher import Drain
-from django_pgqueue.worker.maintenance.recovery import DeadChild, describe_exit
+from django_pgqueue.worker.maintenance.recovery import DeadChild, DeadLetters, describe_exit
 
 from .hangs import ChildMonitor
 
@@ -35,7 +35,7 @@ class ChildManager:
     Keeps one child of the worker *name* running. Used on the supervisor's main thread.
 
     *report* is called for each child that exits, and *add_stats* with the counters that a child sends. A child
-    that starts during a *drain* claims nothing.
+    that starts during a *drain* claims nothing. Each child starts by reporting the waiting *dead_letters*.
 
     *child* is ``None`` between children, and *restart_at* is the monotonic time at which the next one starts. None is
     started once another manager has taken over (*has_successor*), this one *gave_up*, the worker is stopping, or a
@@ -50,6 +50,8 @@ class ChildManager:
         add_stats: Callable[[TaskCounters], None],
         drain: Drain,
         launcher: Launcher,
+        dead_letters: DeadLetters,
+        loop_ok_at: float = 0.0,
     ) -> None:
         self.child: ChildProcess | None = None
         self.restart_at = 0.0
@@ -61,6 +63,8 @@ class ChildManager:
         self._add_stats = add_stats
         self._drain = drain
         self._launcher = launcher
+        self._dead_letters = dead_letters
+        self._earlier_loop_ok_at = loop_ok_at
         self._is_stopping = False
         self._burst_is_over = False
         self._early_deaths = 0
@@ -68,6 +72,7 @@ class ChildManager:
         # These describe the current child, or the last one.
         self._monitor: ChildMonitor | None = None
         self._started_at = 0.0
+        self._taken_dead_letters: list[int] = []
         self._is_ready = False
         self._has_warned = False
         self._worked_at = 0.0  # when it last held jobs or could claim them
@@ -90,6 +95,16 @@ class ChildManager:
     def is_slow_to_exit(self) -> bool:
         """Whether the child has finished its last job, and is waiting for receivers or the mail server."""
         return self.child is not None and self.child.is_retiring and clock.now() > self._worked_at + SLOW_EXIT_SECONDS
+
+    @property
+    def loop_ok_at(self) -> float:
+        """
+        When the child's control loop last ran without a database error or, until it has, that of the child before.
+
+        Any thread may read this.
+        """
+        child = self.child
+        return max(0.0 if child is None else child.vitals().database_ok_at, self._earlier_loop_ok_at)
 
     def poll(self) -> ChildStatus:
         """Start, check or replace the child as needed. Return the status that it has sent since the last call."""
@@ -163,14 +178,16 @@ class ChildManager:
             self.restart_at = clock.now() + LAUNCHER_POLL_SECONDS
             return
         self._started_at = clock.now()
+        self._taken_dead_letters = job_ids = self._dead_letters.take()
         try:
-            self.child = ChildProcess(self._config, self._name, self._drain.requested_at, self._launcher)
+            self.child = ChildProcess(self._config, self._name, self._drain.requested_at, self._launcher, job_ids)
         except OSError as error:  # out of memory, processes or file descriptors
+            self._dead_letters.put_back(job_ids)
             self._early_deaths += 1
             self._schedule_restart()
             logger.error("Could not start a child (%s).", error)
         else:
-            self._monitor = ChildMonitor(self.child, self._config.grace)
+            self._monitor = ChildMonitor(self.child, self._config.timeout_grace)
 
     def _read_pipes(self, child: ChildProcess) -> ChildStatus:
         self._add_stats(child.read_stats())
@@ -183,7 +200,10 @@ class ChildManager:
 
     def _handle_exit(self, child: ChildProcess, exit_code: int) -> None:
         """Report and log the exit of *child*, and decide when to start its replacement."""
+        self._earlier_loop_ok_at = self.loop_ok_at
         self.child = None
+        if not child.vitals().interpreter_alive_at:  # It was still importing the project.
+            self._dead_letters.put_back(self._taken_dead_letters)
         held = child.held()
         hang = self._monitor.hang if self._monitor is not None else None
         # A burst is over when a child exits holding no claims. If it still holds some, a task ended the process.

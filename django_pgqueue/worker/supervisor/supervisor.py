@@ -30,7 +30,7 @@ from django_pgqueue.worker.threads import Watchdog
 
 from .hangs import KILL_AFTER_SECONDS
 from .health_file import HealthFile
-from .last_signals import send_last_signals
+from .last_signals import config_within, send_last_signals
 from .listener import Listener
 from .os_signals import EXIT_FORCED, ShutdownSignals, reap_orphans
 from .restarts import MAX_EARLY_DEATHS, ChildManager
@@ -54,12 +54,15 @@ class Supervisor:
     ) -> None:
         self._config = config
         self._health_file = health_file
-        self._has_started = False  # whether any child has been ready
+        self._supervising_since = 0.0
+        self._startup_seconds: float | None = None  # until the first child was ready
         self._name = f"{socket.gethostname()[:180]}:{os.getpid()}:{secrets.token_hex(4)}"
         self._signals = signals or ShutdownSignals()
         self._stop_by: float | None = None
         self._drain = Drain(on_change=self._signals.wake)
-        self._maintenance = MaintenanceThread(config, self._name, self._children, self._drain, self._signals.wake)
+        self._maintenance = MaintenanceThread(
+            config, self._name, self._children, self._drain, self._signals.wake, self._loop_ok_at
+        )
         self._claim_until = inf if config.max_time is None else clock.now() + config.max_time
         self._listener = Listener(
             config,
@@ -106,8 +109,10 @@ class Supervisor:
                 self._maintenance.stop(MAINTENANCE_STOP_SECONDS)
         finally:
             self._watchdog.stop()
-        if job_ids := [*self._maintenance.dead_letters.waiting]:
-            send_last_signals(self._config, self._name, job_ids, self._may_wait)
+        if job_ids := self._maintenance.dead_letters.take():
+            exit_by = (self._stop_by or self._claim_until + self._config.grace) + KILL_AFTER_SECONDS
+            config = config_within(exit_by - clock.now(), self._config, self._startup_seconds)
+            send_last_signals(config, self._name, job_ids, self._may_wait)
         logger.info("Worker %s stopped.", os.getpid())
         return code
 
@@ -121,6 +126,7 @@ class Supervisor:
 
     def _supervise(self) -> int:
         self._signals.is_supervised = True
+        self._supervising_since = clock.now()
         while True:
             if self._should_stop() and self._stop_by is None:
                 text = "Stopping: no more jobs will be claimed, and running jobs have %g s to finish."
@@ -132,7 +138,7 @@ class Supervisor:
                 self._poll_child(manager)
             self._replace_retired()
             self._publish_drain()
-            if self._health_file is not None and self._has_started:
+            if self._health_file is not None and self._startup_seconds is not None:
                 self._health_file.update(is_login_rejected=self._is_login_rejected())
             if self._config.burst:
                 self._publish_maintenance()
@@ -154,11 +160,22 @@ class Supervisor:
                 continue
             self._sleep(self._seconds_to_sleep())
 
-    def _new_manager(self) -> ChildManager:
+    def _new_manager(self, loop_ok_at: float = 0.0) -> ChildManager:
         maintenance = self._maintenance
         return ChildManager(
-            self._config, self._name, maintenance.report, maintenance.stats_writer.add, self._drain, self._launcher
+            self._config,
+            self._name,
+            maintenance.report,
+            maintenance.stats_writer.add,
+            self._drain,
+            self._launcher,
+            maintenance.dead_letters,
+            loop_ok_at,
         )
+
+    def _loop_ok_at(self) -> float:
+        """Called on the maintenance thread."""
+        return min((manager.loop_ok_at for manager in self._managers if not manager.is_finished), default=0.0)
 
     def _publish_drain(self) -> None:
         """Tell the children, and through them the listener, when the worker is drained or resumed."""
@@ -186,7 +203,8 @@ class Supervisor:
     def _poll_child(self, manager: ChildManager) -> None:
         child = manager.child
         status = manager.poll()
-        self._has_started |= status.has_started
+        if status.has_started and self._startup_seconds is None:
+            self._startup_seconds = clock.now() - self._supervising_since
         has_died = child is not None and manager.child is not child
         # A dead child may have been woken for jobs that it never claimed.
         if has_died:
@@ -217,7 +235,7 @@ class Supervisor:
                 limit = 0 if is_one_starting else max(limit, MIN_DRAINING_SUSPECTS)
             if draining < limit and manager.hand_over():
                 draining += 1
-                self._managers.append(self._new_manager())
+                self._managers.append(self._new_manager(manager.loop_ok_at))
             elif 0 < limit <= draining:
                 manager.warn_if_slow_to_exit()
 
@@ -287,7 +305,7 @@ class Supervisor:
         The children are asked in rotation, because a hung child may be the one with the most free slots.
         """
         for _ in self._managers:
-            self._managers.append(self._managers.pop(0))
+            self._managers = [*self._managers[1:], self._managers[0]]  # Other threads must not miss one.
             child = self._managers[-1].child
             if child is not None and child.takes_jobs and child.held_count() < self._config.concurrency:
                 child.request_scan()

@@ -12,10 +12,9 @@ pytestmark = pytest.mark.django_db(transaction=True)
 def test_lost_declaration_is_written_again_without_a_reconnect(monkeypatch):
     """A restore, or a failover behind a pooler, can lose the row while the worker's connections stay open."""
     definitions = {"nightly": {"fingerprint": "a"}}
-    monkeypatch.setattr(schedule_sync, "definitions_of", lambda backend: definitions)
     monkeypatch.setattr(schedule_sync, "REPEAT_SECONDS", 0.05)
     sync = schedule_sync.ScheduleSync(worker_config(), "a")
-    sync.start()
+    sync.start_with(schedule_sync.DeclaredSchedules(definitions, is_complete=True))
     try:
         wait_until(Declaration.objects.exists, "the declaration")
 

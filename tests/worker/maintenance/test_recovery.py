@@ -356,6 +356,21 @@ def test_another_child_signals_the_dead_letters_if_the_first_does_not_take_the_c
     assert other.commands == [SendTaskFinished([job_id])]
 
 
+@pytest.mark.parametrize("is_burst", [False, True])
+def test_a_child_that_is_about_to_exit_signals_dead_letters_only_while_it_has_a_job(is_burst):
+    idle, stopping, busy = FakeChild(), FakeChild(claims=[(1, 1)]), FakeChild(claims=[(2, 1)])
+    stopping.stop_requested = True
+    for child in (idle, stopping, busy):
+        child.set_vitals(loop_alive_at=1.0)
+        child.is_retiring = not is_burst
+    dead_letters = recovery.DeadLetters(lambda: [idle, stopping, busy], is_burst=is_burst)
+    dead_letters.put_back([7])
+
+    dead_letters.send()
+
+    assert (idle.commands, stopping.commands, busy.commands) == ([], [], [SendTaskFinished([7])])
+
+
 def warm_up_prefetch():
     """Run short jobs, so that the child claims many at a time."""
     nothing.enqueue_many([[]] * QUICK)

@@ -1,7 +1,6 @@
 """How workers turn schedules into jobs: one job per tick, and one active definition per schedule."""
 
 import logging
-import threading
 from datetime import UTC, datetime, timedelta
 from functools import partial
 
@@ -11,12 +10,12 @@ from django_pgqueue import registry
 from django_pgqueue.db import declarations
 from django_pgqueue.db import schedules as schedule_statements
 from django_pgqueue.db.connection import WatchedConnection
-from django_pgqueue.models import Declaration, Job, Schedule, ScheduleProgress
+from django_pgqueue.models import Job, Schedule, ScheduleProgress
 from django_pgqueue.worker.child import schedule_sync
 from django_pgqueue.worker.maintenance.scheduler import changes_to
 from tests.support.app import tasks
 from tests.support.app.tasks import add, confirm_order
-from tests.support.helpers import InThread, here, second_connection, sql, wait_until, worker_config
+from tests.support.helpers import InThread, here, second_connection, sql, wait_until
 from tests.support.schedules import (
     MINUTE,
     RARELY,
@@ -566,22 +565,6 @@ def test_next_runs_are_correct_without_use_tz(worker, settings, place):
     for first, second in (before, after):
         assert second - first == 5 * MINUTE
         assert first.minute % 5 == 0 and abs(first - now) <= 5 * MINUTE
-
-
-def test_a_child_waits_for_hanging_imports_a_while_and_then_runs_jobs(monkeypatch, caplog):
-    imports_done = threading.Event()
-    monkeypatch.setattr(schedule_sync, "import_task_modules", lambda: imports_done.wait())
-    monkeypatch.setattr(schedule_sync, "IMPORT_SECONDS", 0.01)
-    hanging = schedule_sync.ScheduleSync(worker_config(), "a")
-    hanging.start()
-
-    hanging.wait_for_imports()
-
-    assert "still being imported" in caplog.text
-    imports_done.set()
-    hanging.stop()
-    hanging.join()
-    assert [each.worker for each in Declaration.objects.all()] == ["a"]
 
 
 # ---- a renamed function

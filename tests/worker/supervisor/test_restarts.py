@@ -1,14 +1,19 @@
 """How the supervisor monitors children, interprets their exits and replaces them."""
 
 import logging
+from types import SimpleNamespace
 
 import pytest
+from django.core.management import call_command
 
 from django_pgqueue.core.outcomes import Claim
+from django_pgqueue.management.commands import runworker
 from django_pgqueue.worker.ipc.claim_table import ClaimState
 from django_pgqueue.worker.ipc.process import ChildStatus, Launcher
 from django_pgqueue.worker.ipc.protocol import EXIT_RETIRED
+from django_pgqueue.worker.logs import _Formatter
 from django_pgqueue.worker.maintenance.pause_watcher import Drain
+from django_pgqueue.worker.maintenance.recovery import DeadLetters
 from django_pgqueue.worker.supervisor import restarts
 from django_pgqueue.worker.supervisor.hangs import Hang
 from django_pgqueue.worker.supervisor.restarts import ChildManager
@@ -23,7 +28,9 @@ def make_manager(monkeypatch):
 
     def make(**changes):
         deaths = []
-        manager = ChildManager(config(**changes), "worker", deaths.append, lambda figures: None, Drain(), Launcher())
+        manager = ChildManager(
+            config(**changes), "worker", deaths.append, lambda figures: None, Drain(), Launcher(), DeadLetters(list)
+        )
         manager.deaths = deaths
         manager.poll()
         return manager
@@ -161,6 +168,33 @@ def poll_all(supervisor):
     supervisor._replace_retired()
 
 
+@pytest.mark.parametrize("announces", [False, True], ids=["exits", "retires first"])
+def test_the_progress_of_a_recycled_child_counts_until_its_replacement_runs(supervisor, announces):
+    recycled, other = supervisor._children()
+    recycled.set_vitals(database_ok_at=50.0)
+    other.set_vitals(database_ok_at=90.0)
+    recycled.is_retiring = announces
+    poll_all(supervisor)
+
+    recycled.code = EXIT_RETIRED
+    poll_all(supervisor)
+
+    assert recycled not in supervisor._children()
+    assert supervisor._loop_ok_at() == 50.0
+
+
+@pytest.mark.parametrize("last_progress", [0.0, 5.0], ids=["never starts", "hangs"])
+def test_recycled_children_do_not_hide_another_that_makes_no_progress(supervisor, last_progress):
+    recycled, stuck = supervisor._children()
+    recycled.set_vitals(database_ok_at=50.0)
+    stuck.set_vitals(database_ok_at=last_progress)
+
+    recycled.code = EXIT_RETIRED
+    poll_all(supervisor)
+
+    assert supervisor._loop_ok_at() == last_progress
+
+
 def test_retiring_child_is_not_asked_to_poll(supervisor):
     """Without notifications, every other poll would be wasted."""
     retired, other = supervisor._children()
@@ -264,3 +298,30 @@ def test_only_a_few_single_slot_children_are_left_waiting_to_exit(monkeypatch, c
     first.holds = []
     assert wait() == 4
     assert caplog.text.count("its replacement has to wait") == 1
+
+
+@pytest.mark.parametrize(("flags", "allowed"), [([], 25), (["--grace=3"], 3), (["--grace=0"], 0)])
+def test_reloading_does_not_shorten_the_time_after_a_timeout(make_manager, monkeypatch, clock, flags, allowed):
+    configs = []
+    monkeypatch.setattr(runworker, "_run_in_this_process", configs.append)
+    call_command("runworker", "--reload", *flags)
+    manager = make_manager(grace=configs[0].grace, overrun=configs[0].overrun)
+    child, deadline = manager.child, clock.now
+    child.overdue = lambda: {Claim(1, 1): deadline}
+
+    while not child.commands:
+        clock.now += 1
+        child.set_vitals(loop_alive_at=clock.now, interpreter_alive_at=clock.now)
+        manager.poll()
+
+    assert (clock.now - deadline, child.commands[0].grace) == (allowed + 1, allowed)
+
+
+def test_the_stack_of_a_killed_child_has_a_line_for_each_frame(make_manager, caplog):
+    manager = make_manager()
+    manager.child.stack_file = SimpleNamespace(dumped=lambda: ["in parse\nin validate\n"])
+    manager._monitor._has_dumped = True
+
+    manager._monitor._kill()
+
+    assert _Formatter().format(caplog.records[-1]).splitlines()[1:] == ["  in parse", "  in validate"]

@@ -1,0 +1,329 @@
+"""A worker's first job finds the modules and receivers that a management command finds."""
+
+import json
+import os
+import re
+import signal
+import textwrap
+
+import pytest
+from django.core.management import call_command
+from django.db import connection
+
+from django_pgqueue.management.commands import runworker
+from django_pgqueue.models import Declaration, Job
+from tests.support.helpers import enqueue, here, row, wait_until
+from tests.support.projects import Project, server_environment
+from tests.support.workers import FreshWorker, wait_for_status
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+PRELOAD = pytest.param("--preload", marks=pytest.mark.linux)
+SETTINGS = """
+import os
+DATABASES = {"default": {"ENGINE": "django.db.backends.postgresql", "NAME": os.environ["DATABASE_NAME"]}}
+INSTALLED_APPS = ["django.contrib.auth", "django.contrib.contenttypes", "django_pgqueue", "store"]
+MIDDLEWARE = ["only_on_web_servers.Middleware", "store.middleware.Middleware"]
+ROOT_URLCONF = "store.urls"
+SECRET_KEY = "imports"
+TASKS = {"default": {"BACKEND": "django_pgqueue.PgQueueBackend"}}
+TEMPLATES = [{"BACKEND": "django.template.backends.django.DjangoTemplates"}]
+"""
+BRIDGE = """
+INSTALLED_APPS.insert(0, "django_pgqueue.contrib.celery")
+PGQUEUE_CELERY_APP = "store.celery.app"
+"""
+PACKAGE = """
+import os, signal, sys, threading, time
+from pathlib import Path
+from django.db import connection
+from django.db.models.signals import post_save
+from django_pgqueue import schedule, task
+
+HERE = Path(__file__).parent
+IN_CHILD = sys.argv[0].endswith("entry.py")
+imported_by = {}
+
+def load(name):
+    while IN_CHILD and (HERE / f"hold {name}").exists():
+        (HERE / f"holding {name}").touch()
+        time.sleep(0.01)
+    imported_by[name] = os.getpid()
+    post_save.connect(lambda **kwargs: name, sender=Path, weak=False)
+
+def state():
+    return {
+        "modules": sorted(name for name in sys.modules if name.startswith("store.") and "management" not in name),
+        "receivers": sorted(name for _, name in post_save.send(Path)),
+    }
+"""
+MODULES = {
+    "tasks": "@schedule('0 0 1 1 *')\n@task\ndef report(): return state()",
+    "views": "from django_pgqueue import schedule\n@schedule('0 0 1 1 *')\n@task\ndef yearly(): pass",
+    "urls": """
+        from django.urls import path
+        from . import views
+        urlpatterns = [path("lazy/", ("store.lazy_urls", None, None))]
+        handler404 = "store.errors.not_found"
+    """,
+    "lazy_urls": "urlpatterns = []",
+    "errors": "def not_found(request, exception): pass",
+    "middleware": "class Middleware: pass",
+    "templatetags/prices": "from django.template import Library\nregister = Library()\nfrom store import feeds",
+    "feeds": "@schedule('0 0 1 1 *')\n@task\ndef rebuild(): pass",
+}
+RECEIVERS = sorted(MODULES)
+OTHER_FILES = {
+    "__init__": PACKAGE,
+    "settings": SETTINGS,
+    "celery": "import celery\napp = celery.Celery(broker='pgqueue://')",
+    "templatetags/__init__": "",
+    "other_tasks": """
+        from store import *
+        @task
+        def report(): return state()
+        @task
+        def own_imports(): return sorted(name for name, pid in imported_by.items() if pid == os.getpid())
+        @task
+        def crash():
+            (HERE / "crashed").touch()
+            os.kill(os.getpid(), 9)
+    """,
+    "management/commands/report": """
+        import json
+        from django.core.management import BaseCommand
+        from store.tasks import report
+        class Command(BaseCommand):
+            def handle(self, **options): return json.dumps(report.call())
+    """,
+}
+ALERT = """
+from django_pgqueue.compat import task_finished
+task_finished.connect(lambda **kwargs: print("alert from", __name__), weak=False)
+"""
+
+
+class Site:
+    def __init__(self, directory, start_worker):
+        self.package = directory / "store"
+        self._start_worker = start_worker
+        self._environment = server_environment() | {
+            "DATABASE_NAME": connection.settings_dict["NAME"],
+            "DJANGO_SETTINGS_MODULE": "store.settings",
+            "PYTHONPATH": str(directory),
+        }
+        for name, text in OTHER_FILES.items():
+            self.append(name, text)
+        for name, text in MODULES.items():
+            self.append(name, f"from store import *\nload({name!r})\n{textwrap.dedent(text)}")
+
+    def append(self, module, text):
+        path = self.package / f"{module}.py"
+        path.parent.mkdir(parents=True, exist_ok=True)
+        with path.open("a") as file:
+            file.write(f"{textwrap.dedent(text)}\n")
+
+    def shorten(self, constant):
+        self.append("apps", f"from django_pgqueue.worker.child import imports\nimports.{constant} = 0.01")
+
+    def hold(self, module):
+        """Make children wait in the import of *module*. Return a function that releases them."""
+        (self.package / f"hold {module}").touch()
+        return (self.package / f"hold {module}").unlink
+
+    def is_holding(self, module):
+        return (self.package / f"holding {module}").exists()
+
+    def start(self, flags="", **environment):
+        return self._start_worker(*flags.split(), kind=FreshWorker, **self._environment, **environment)
+
+    def command(self, name):
+        return Project(self.package.parent, self._environment).run("python", "-m", "django", name).splitlines()[-1]
+
+
+@pytest.fixture
+def site(tmp_path, start_worker):
+    return Site(tmp_path, start_worker)
+
+
+def call(task="tasks.report"):
+    return enqueue(task_path=f"store.{task}", args="[]", max_attempts=1)
+
+
+def result_of(job_id):
+    wait_for_status(job_id, "done")
+    return row(job_id, "return_value")[0]
+
+
+def declared_schedules():
+    return sorted(wait_until(Declaration.objects.first).definitions)
+
+
+@pytest.mark.versions
+@pytest.mark.parametrize("flags", ["", "--burst --concurrency 1", PRELOAD])
+def test_the_first_job_has_the_modules_and_receivers_of_a_command(site, flags):
+    job_id = call()
+
+    worker = site.start(flags)
+
+    assert result_of(job_id) == json.loads(site.command("report"))
+    assert result_of(job_id)["receivers"] == RECEIVERS
+    assert "ERROR" not in worker.log
+
+
+@pytest.mark.parametrize("flags", ["", PRELOAD])
+def test_schedules_that_only_the_urls_or_the_template_tags_import_do_not_run(site, flags):
+    worker = site.start(flags)
+
+    assert declared_schedules() == ["store.tasks.report"]
+    assert "schedules in store.views do not run because" in worker.log
+
+
+@pytest.mark.parametrize("flags", ["", PRELOAD])
+def test_with_the_bridge_the_schedules_of_views_run_too(site, flags):
+    site.append("settings", BRIDGE)
+    site.append("views", "from .celery import app\napp.conf.beat_schedule = {'beat': {'task': 'x', 'schedule': 9e4}}")
+    site.append("views", "signal.signal(signal.SIGUSR2, print)")
+    job_id = call()
+
+    site.start(flags)
+
+    assert result_of(job_id)["receivers"] == RECEIVERS
+    assert declared_schedules() == ["beat", "store.tasks.report", "store.views.yearly"]
+
+
+@pytest.mark.parametrize(
+    ("setting", "flags", "variable", "receivers"),
+    [
+        ("", "--skip-checks", "", ["tasks"]),
+        ("", "", "1", RECEIVERS),
+        (BRIDGE, "--skip-checks", "", ["tasks", "urls", "views"]),
+        (BRIDGE, "", "1", ["tasks"]),
+    ],
+    ids=["flag", "variable without the bridge", "flag with the bridge", "variable"],
+)
+def test_skipping_the_checks(site, setting, flags, variable, receivers):
+    site.append("settings", setting)
+
+    site.start(flags, CELERY_SKIP_CHECKS=variable)
+
+    assert result_of(call())["receivers"] == receivers
+
+
+@pytest.mark.parametrize(
+    ("arguments", "options", "imports_urls"),
+    [
+        ([], {}, True),
+        ([], {"skip_checks": False}, True),
+        (["--skip-checks"], {}, False),
+        ([], {"skip_checks": True}, False),
+    ],
+)
+def test_call_command_skips_the_imports_only_when_asked(monkeypatch, arguments, options, imports_urls):
+    configs = []
+    monkeypatch.setattr(runworker, "_run_in_this_process", configs.append)
+
+    call_command("runworker", *arguments, **options)
+
+    assert [config.imports_urls for config in configs] == [imports_urls]
+
+
+def test_jobs_wait_for_slow_urls_and_the_log_says_so(site):
+    site.shorten("SLOW_SECONDS")
+    release, job_id = site.hold("views"), call()
+
+    site.start().wait_for_log("URLs.* still being imported .* Jobs wait")
+    assert row(job_id, "status") == ("pending",)
+    release()
+
+    assert result_of(job_id)["receivers"] == RECEIVERS
+
+
+@pytest.mark.parametrize("setting", ["", BRIDGE], ids=["native", "bridge"])
+def test_a_hung_tasks_module_releases_jobs_and_the_urls_follow_it(site, setting):
+    site.append("settings", setting)
+    site.shorten("IMPORT_SECONDS")
+    release_tasks, release_views = site.hold("tasks"), site.hold("views")
+    worker = site.start()
+    assert result_of(call("other_tasks.report"))["receivers"] == []
+    assert "Jobs run in the meantime, without the receivers" in worker.log
+    assert not site.is_holding("views")
+
+    release_tasks()
+    wait_until(lambda: site.is_holding("views"))
+    job_id = call("other_tasks.report")
+    wait_for_status(job_id, "running")
+    release_views()
+
+    assert result_of(job_id)["receivers"] == RECEIVERS
+    assert declared_schedules() == ["store.tasks.report", *["store.views.yearly"] * bool(setting)]
+
+
+@pytest.mark.parametrize("flags", ["", PRELOAD])
+def test_a_failed_import_is_logged_and_affects_only_itself(site, flags):
+    site.append("views", "if IN_CHILD: sys.exit('no key')")
+
+    worker = site.start(flags)
+
+    assert {"feeds", "middleware"} <= {*result_of(call())["receivers"]}
+    assert re.search("The URLs cannot be imported, so jobs run without the receivers .* no key", worker.log)
+
+
+@pytest.mark.parametrize("module", ["tasks", "views"])
+def test_a_module_may_set_signal_handlers_but_not_prevent_a_shutdown(site, module):
+    site.append(module, "signal.signal(signal.SIGTERM, signal.SIG_IGN)")
+    worker = site.start().wait_ready()
+
+    assert {*result_of(call())["receivers"]} == {*RECEIVERS}
+    assert "ERROR" not in worker.log
+    os.kill(pid := worker.child_pid, signal.SIGTERM)
+    wait_until(lambda: worker.child_pid != pid)
+    assert worker.stop() == 0
+
+
+def test_imports_leave_no_connection_open(site):
+    for module in ("tasks", "views"):
+        site.append(module, "kept = connection.cursor()\nkept.execute('SET application_name = importing')")
+
+    site.start().wait_ready()
+
+    wait_until(lambda: not here("SELECT pid FROM pg_stat_activity WHERE application_name = 'importing'"))
+
+
+@pytest.mark.linux
+@pytest.mark.parametrize("starts_thread", [False, True])
+def test_the_urls_are_preloaded_unless_they_prevent_forking(site, starts_thread):
+    site.append("views", f"if {starts_thread}: threading.Thread(target=time.sleep, args=[999], daemon=True).start()")
+
+    worker = site.start("--preload")
+
+    after_the_fork = sorted({*RECEIVERS} - {"tasks"}) if starts_thread else []
+    assert result_of(call("other_tasks.own_imports")) == after_the_fork
+    assert "Ignoring --preload" not in worker.log
+
+
+def test_the_last_alerts_are_sent_although_the_urls_take_ten_seconds(site):
+    site.append("tasks", ALERT)
+    site.append("views", "if (HERE / 'crashed').exists(): time.sleep(10)")
+    worker = site.start("--grace 4")
+    wait_for_status(call("other_tasks.crash"), "failed")
+
+    assert worker.stop() == 0
+
+    assert worker.log.count("alert from store.tasks") == 1
+
+
+def test_with_enough_time_the_last_alerts_reach_receivers_in_views(site):
+    site.append("views", ALERT)
+    worker = site.start("--grace 60").wait_ready()
+    release = site.hold("views")
+    call("other_tasks.crash")
+    wait_until(lambda: site.is_holding("views") and Job.objects.get().status == "failed")
+    [replacement] = worker.children()
+
+    worker.signal(signal.SIGTERM)
+    wait_until(lambda: replacement not in worker.children())
+    release()
+
+    assert worker.wait() == 0
+    assert worker.log.count("alert from store.views") == 1
