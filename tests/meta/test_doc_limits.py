@@ -18,7 +18,7 @@ from django_pgqueue.messaging import broker, publishing
 from django_pgqueue.migrations import _locking
 from django_pgqueue.models import calls, search, slices
 from django_pgqueue.worker import quarantine
-from django_pgqueue.worker.child import in_flight, lifecycle
+from django_pgqueue.worker.child import imports, in_flight, lifecycle
 from django_pgqueue.worker.ipc import fork_server
 from django_pgqueue.worker.maintenance import pause_watcher
 from django_pgqueue.worker.slots import job, monitor
@@ -123,6 +123,9 @@ CHILD_PROCESSES = {
     "Running without a supervisor": [LEASE_SECONDS / 3],
     "Restart delay": [restarts.FIRST_RESTART_PAUSE_SECONDS, restarts.LONGEST_RESTART_PAUSE_SECONDS],
     "Importing the project for `--preload`": [fork_server.LOAD_SECONDS],
+    "Importing the `tasks` modules before jobs start anyway": [imports.IMPORT_SECONDS],
+    "Importing the URLs and template libraries before a warning": [imports.SLOW_SECONDS],
+    "Alerts about a crash before the next child claims jobs": [lifecycle.ALERT_SECONDS],
 }
 MIGRATIONS = {
     "Short request for a table lock": [_locking.SHORT_TRY_SECONDS],
