@@ -16,12 +16,14 @@ import django
 import psycopg
 import pytest
 from django.core import mail
+from django.core.management import call_command
 from django.db import InternalError, OperationalError, connection, transaction
 from django.utils import timezone
 
+from django_pgqueue import once
 from django_pgqueue.core.outcomes import Succeeded
 from django_pgqueue.execution import attempt
-from django_pgqueue.models import Job
+from django_pgqueue.models import Effect, Job
 from django_pgqueue.schedules import declared
 from django_pgqueue.testing import advance_time, run_jobs
 from tests.support.app import tasks
@@ -173,6 +175,32 @@ class TestUniqueJobs:
 
         assert [shop.tasks.subscribe.enqueue(email).created for email in emails] == [True, False, True]
 
+    def test_a_reminder_is_found_by_its_key(self, shop):
+        shop.reminders.remind.using(run_after="2d").enqueue_many([[7], [70]])
+
+        shop.reminders.reminder_for(7).cancel()
+
+        assert Job.objects.get(status="cancelled").args == [7]
+
+
+class TestSecurity:
+    document = "operations/security.md"
+    given = (("tasks", "from django_pgqueue import task\n@task\ndef onboard(customer_id): ..."),)
+
+    def test_only_one_persons_jobs_and_effects_are_erased(self, shop):
+        shop.tasks.onboard.enqueue(42)
+        run_jobs()
+        for customer_id in (42, 421):
+            shop.tasks.onboard.enqueue(customer_id)
+            once(f"onboard:{customer_id}:account", str)
+        [commands] = blocks(DOCS / self.document, "sh")
+
+        for line in commands.text.splitlines():
+            call_command(*line.split()[2:])
+        run_snippet(snippets(self.document)[-1], {})
+
+        assert (Job.objects.get().args, Effect.objects.get().key) == ([421], "onboard:421:account")
+
 
 class TestIdempotency:
     document = "howto/idempotency.md"
@@ -259,6 +287,15 @@ class TestFixingJobs:
 
         assert first.return_value == 1
         assert {job.pk for job in jobs} == {recent, needed, cancelled}
+
+    def test_a_batch_is_counted_and_cancelled_by_its_tag(self, capsys):
+        [block] = [each for each in snippets(self.document) if "metadata__batch" in each.text]
+        tasks.refuse_order.enqueue(4)
+
+        run_snippet(block, {"Job": Job, "send_receipt": tasks.refuse_order})
+
+        assert f"# {capsys.readouterr().out}" in block.text
+        assert Job.objects.exclude(status="cancelled").get().args == [4]
 
 
 class TestRenaming:
