@@ -295,6 +295,10 @@ def has_urls() -> bool:
     return bool(getattr(settings, "ROOT_URLCONF", None))
 
 
+def csrf_failure_view() -> str:
+    return settings.CSRF_FAILURE_VIEW
+
+
 def request_middleware() -> list[str]:
     return list(settings.MIDDLEWARE or ())
 

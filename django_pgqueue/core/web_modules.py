@@ -12,10 +12,10 @@ from contextlib import suppress
 from functools import partial
 
 from django.template import engines
-from django.urls import URLResolver, get_resolver
+from django.urls import URLResolver, get_callable, get_resolver
 from django.utils.module_loading import import_string
 
-from .conf import has_urls, request_middleware
+from .conf import csrf_failure_view, has_urls, request_middleware
 from .errors import is_keyboard_interrupt
 from .outcomes import ErrorRecord
 
@@ -32,6 +32,7 @@ def import_all(*, has_auth: bool) -> None:
         _try_to_import("The included URLs", partial(_import_included_urls, get_resolver()))
         for status in ERROR_STATUSES:
             _try_to_import(f"The view handler{status}", partial(get_resolver().resolve_error_handler, status))
+    _try_to_import("CSRF_FAILURE_VIEW", partial(get_callable, csrf_failure_view()))
     _try_to_import("The template libraries", engines.all)
     for path in request_middleware() if has_auth else ():
         _try_to_import(f"The middleware {path}", partial(_import_middleware, path))

@@ -82,7 +82,7 @@ class Command(BaseCommand):
         for action in parser._actions:
             if action.dest == "skip_checks":  # call_command() sets that option by default, which must not count.
                 action.dest = "skip_imports"
-                action.help = "Skip system checks, and don't import the URLs and template libraries for jobs."
+                action.help = "Skip system checks, and their imports for jobs. With Celery, use CELERY_SKIP_CHECKS too."
         return parser
 
     def add_arguments(self, parser: CommandParser) -> None:

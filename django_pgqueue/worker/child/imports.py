@@ -13,6 +13,7 @@ first step, the other thread runs them instead. Jobs wait for them either way.
 import gc
 import logging
 import signal
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -21,6 +22,7 @@ from django.apps import apps
 
 from django_pgqueue import registry
 from django_pgqueue.core import web_modules
+from django_pgqueue.core.outcomes import ErrorRecord
 from django_pgqueue.execution import startup
 from django_pgqueue.worker.config import WorkerConfig
 from django_pgqueue.worker.ipc.protocol import STOP_SIGNALS
@@ -45,6 +47,7 @@ class ProjectImports:
         self._thread = threading.Thread(target=self._import_in_thread, name="pgqueue-import", daemon=True)
         self._progress = startup.LateImports()
         self._has_waited = threading.Event()
+        self._errors: dict[str, str] = {}  # Those of the first step, by app.
         self._is_late = False  # The main thread has stopped waiting.
 
     def run(self) -> None:
@@ -72,8 +75,11 @@ class ProjectImports:
     def _import_in_thread(self) -> None:
         try:
             with startup.continued():
-                has_failed = bool(registry.import_errors(with_sources=False))
-            if has_failed:  # The next step tries again. Receivers of the first try would keep their dispatch_uid.
+                self._errors = {
+                    name: ErrorRecord.of(error).summary
+                    for name, error in registry.import_errors(with_sources=False).items()
+                }
+            if self._errors:  # The next step tries again. Receivers of the first try would keep their dispatch_uid.
                 gc.collect()
             self._progress.has_tasks.set()
             self._has_waited.wait()
@@ -87,6 +93,14 @@ class ProjectImports:
     def _finish(self) -> None:
         with startup.continued():
             schedules = _import_remaining(self._config)
+        for name, error in self._errors.items():
+            if f"{name}.tasks" in sys.modules:
+                logger.warning(
+                    "%s.tasks was executed twice, so its receivers may run twice. The first import, in a thread, "
+                    "raised %s. Set signal handlers in AppConfig.ready(), or use --preload.",
+                    name,
+                    error,
+                )
         if schedules is not None:
             self._on_schedules(schedules)
 

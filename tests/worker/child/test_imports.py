@@ -24,6 +24,7 @@ import os
 DATABASES = {"default": {"ENGINE": "django.db.backends.postgresql", "NAME": os.environ["DATABASE_NAME"]}}
 INSTALLED_APPS = ["django.contrib.auth", "django.contrib.contenttypes", "django_pgqueue", "store"]
 MIDDLEWARE = ["only_on_web_servers.Middleware", "store.middleware.Middleware"]
+CSRF_FAILURE_VIEW = "store.csrf.refuse"
 ROOT_URLCONF = "store.urls"
 SECRET_KEY = "imports"
 TASKS = {"default": {"BACKEND": "django_pgqueue.PgQueueBackend"}}
@@ -68,6 +69,7 @@ MODULES = {
     """,
     "lazy_urls": "urlpatterns = []",
     "errors": "def not_found(request, exception): pass",
+    "csrf": "def refuse(request, reason=''): pass",
     "middleware": "class Middleware: pass",
     "templatetags/prices": "from django.template import Library\nregister = Library()\nfrom store import feeds",
     "feeds": "@schedule('0 0 1 1 *')\n@task\ndef rebuild(): pass",
@@ -276,6 +278,7 @@ def test_a_module_may_set_signal_handlers_but_not_prevent_a_shutdown(site, modul
 
     assert {*result_of(call())["receivers"]} == {*RECEIVERS}
     assert "ERROR" not in worker.log
+    assert ("was executed twice" in worker.log) == (module == "tasks")
     os.kill(pid := worker.child_pid, signal.SIGTERM)
     wait_until(lambda: worker.child_pid != pid)
     assert worker.stop() == 0
