@@ -20,6 +20,7 @@ import logging
 import sys
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
+from datetime import datetime
 from importlib import import_module
 from importlib.util import resolve_name
 from pathlib import Path
@@ -229,6 +230,12 @@ def import_errors(*, with_sources: bool = True) -> dict[str, BaseException]:
 def source_skips_checks() -> bool:
     """Return whether a `TaskSource` asks workers to start as with ``--skip-checks``."""
     return any(getattr(source, "skips_checks", False) for source in _sources().values())
+
+
+def expiry_in_source(task_path: str, metadata: object) -> datetime | None:
+    """Return when a job expires if its `TaskSource` keeps that time in the *metadata*."""
+    expiry_of = getattr(_sources().get(task_path.partition(":")[0]), "expiry_of", None)
+    return expiry_of(metadata) if expiry_of is not None and isinstance(metadata, dict) else None
 
 
 def known_task_paths() -> list[str]:

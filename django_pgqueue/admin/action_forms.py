@@ -6,14 +6,17 @@ The action validates the result, so a form checks only what it must parse.
 
 import json
 from collections.abc import Iterable, Iterator
+from datetime import datetime
 from typing import Any
 
 from django import forms
+from django.utils import timezone
 from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
 from django_pgqueue.core.masking import unmask
 from django_pgqueue.core.parsing import parse_duration, parse_json
+from django_pgqueue.core.times import parse_when
 from django_pgqueue.models import Job
 from django_pgqueue.models.calls import UNREADABLE, Call, call_of, stored_json
 
@@ -81,6 +84,23 @@ class MoveForm(ActionForm):
             raise forms.ValidationError(gettext("Choose a queue or a priority."))
 
 
+class RescheduleForm(ActionForm):
+    when = forms.CharField(label=_("New time"))
+
+    def __init__(self, data: Any) -> None:
+        super().__init__(data)
+        self.fields["when"].help_text = gettext(
+            "A date and time in %(zone)s, such as 2030-05-17 09:30, or a delay from now, such as 2h. A time in the "
+            "past means now."
+        ) % {"zone": timezone.get_current_timezone_name()}
+
+    def clean_when(self) -> datetime | float:
+        try:
+            return parse_when(self.cleaned_data["when"])
+        except ValueError as error:
+            raise forms.ValidationError(str(error)) from None
+
+
 class JSONField(forms.CharField):
     """A *stored* value as JSON, in which the user sees it as *shown*. Values that are still masked are kept."""
 
@@ -136,13 +156,13 @@ class EditForm(ActionForm):
             return self.cleaned_data
         args, kwargs = list(self._args), dict(self._kwargs)
         arguments = dict(self.cleaned_data)
-        keep_time = arguments.pop("keep_time", False)
+        others = {"keep_time": arguments.pop("keep_time")} if "keep_time" in arguments else {}
         for field_name, value in arguments.items():
             if (name := field_name.removeprefix("argument-")) in self._positional[: len(args)]:
                 args[self._positional.index(name)] = value
             elif value is not UNREADABLE:
                 kwargs[name] = value
-        return {"args": args, "kwargs": kwargs, "keep_time": keep_time}
+        return {"args": args, "kwargs": kwargs, **others}
 
 
 def _argument_fields(call: Call, args: list[Any], kwargs: dict[str, Any]) -> Iterator[JSONField]:

@@ -5,7 +5,7 @@ from typing import Any, NamedTuple
 from django.utils.translation import gettext_lazy as _
 from django.utils.translation import ngettext_lazy
 
-from django_pgqueue.core.states import Status
+from django_pgqueue.core.states import WAITING, Status
 from django_pgqueue.db import actions
 
 
@@ -245,14 +245,61 @@ EDIT = REQUEUE._replace(
     history=_("Edited and requeued. Before: %(call)s"),
     style="",
 )
+EDIT_WAITING = EDIT._replace(
+    name="edit",
+    permission="edit_waiting",
+    from_statuses=WAITING,
+    button=_("Edit"),
+    title=_("Edit the arguments"),
+    done_one=_("Job %(id)d was edited."),
+    skipped_one=_("Job %(id)d was not changed because it is no longer waiting."),
+    history=_("Edited. Before: %(call)s"),
+)
+RESCHEDULE = ActionLabels(
+    name="reschedule",
+    permission="reschedule",
+    from_statuses=WAITING,
+    button=_("Reschedule"),
+    choice=_("Reschedule selected %(verbose_name_plural)s"),
+    title=_("Reschedule"),
+    description=_(
+        "Only the time changes, so held jobs stay held and an expiry still applies. Jobs that have joined their order "
+        "are skipped."
+    ),
+    done=ngettext_lazy("%(count)d job was rescheduled.", "%(count)d jobs were rescheduled.", "count"),
+    done_one=_("Job %(id)d was rescheduled."),
+    skipped=ngettext_lazy(
+        "%(count)d job was skipped: it is not waiting, was started anyway, or has already joined its order.",
+        "%(count)d jobs were skipped: they are not waiting, were started anyway, or have already joined their order.",
+        "count",
+    ),
+    skipped_one=_("Job %(id)d was skipped: it is not waiting, was started anyway, or has already joined its order."),
+    history=_("Rescheduled."),
+)
 # In the order of their buttons.
 ACTIONS = {
     action.name: action
-    for action in (RUN_NOW, REQUEUE, EDIT, RUN_AGAIN, UNHOLD, START_ANYWAY, MOVE, HOLD, CANCEL, DISCARD)
+    for action in (
+        RUN_NOW,
+        REQUEUE,
+        EDIT,
+        RUN_AGAIN,
+        UNHOLD,
+        START_ANYWAY,
+        EDIT_WAITING,
+        RESCHEDULE,
+        MOVE,
+        HOLD,
+        CANCEL,
+        DISCARD,
+    )
 }
 
-KEEP_TIME_ONE = _("This job is scheduled for {time}. Clear the checkbox to run it now.")
-KEEP_TIME = _("Cancelled jobs that are scheduled for later wait until then. Clear the checkbox to run them early.")
+KEEP_TIME_ONE = _("This job is scheduled for {time}. Clear the checkbox to run it now. It no longer expires.")
+KEEP_TIME = _(
+    "Cancelled jobs that are scheduled for later wait until then. Clear the checkbox to run them early. They no longer "
+    "expire."
+)
 BUSY_ONE = _("Job %(id)d is locked by another transaction. Try again.")
 BUSY = ngettext_lazy(
     "%(count)d job is locked by another transaction. Try again.",

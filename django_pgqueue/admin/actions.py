@@ -43,7 +43,7 @@ from django_pgqueue.models.querysets import Changed, JobQuerySet, times_to_keep
 from django_pgqueue.models.slices import has_id
 
 from . import job_detail
-from .action_forms import ActionForm, EditForm, MoveForm, RequeueForm
+from .action_forms import ActionForm, EditForm, MoveForm, RequeueForm, RescheduleForm
 from .action_labels import (
     ACTIONS,
     BUSY,
@@ -51,6 +51,7 @@ from .action_labels import (
     CANCEL,
     DISCARD,
     EDIT,
+    EDIT_WAITING,
     HOLD,
     KEEP_TIME,
     KEEP_TIME_ONE,
@@ -60,6 +61,7 @@ from .action_labels import (
     NEW_KEY_HELD,
     REFERENCED,
     REQUEUE,
+    RESCHEDULE,
     RUN_AGAIN,
     RUN_NOW,
     START_ANYWAY,
@@ -74,7 +76,9 @@ from .readonly import ReadOnlyAdmin
 CONFIRMATION_THRESHOLD = 20  # more selected jobs than this require confirmation
 ACTION_FIELDS = ("action", "CHANGE_FORM-action")  # in the change list, and on the job page (Django 6.1+)
 ACTIONS_ARE_ON_PAGES = hasattr(admin, "ActionLocation")
-HAVE_FORMS = (EDIT, MOVE)
+HAVE_FORMS = (EDIT, EDIT_WAITING, MOVE, RESCHEDULE)
+# These are not in the list's menu. A subclass removes them by removing the other action.
+EDITS = {EDIT.name: REQUEUE.name, EDIT_WAITING.name: CANCEL.name}
 
 Method = TypeVar("Method", bound=Callable[..., HttpResponse | None])
 
@@ -104,7 +108,7 @@ class JobActionsAdmin(ReadOnlyAdmin):
     such as ``has_requeue_permission()``.
     """
 
-    actions = tuple(name for name in ACTIONS if name != EDIT.name)
+    actions = tuple(name for name in ACTIONS if name not in EDITS)
 
     # Actions
 
@@ -154,6 +158,14 @@ class JobActionsAdmin(ReadOnlyAdmin):
     def edit_and_requeue(self, request: HttpRequest, queryset: JobQuerySet) -> HttpResponse | None:
         return self._run_action(request, queryset, EDIT)
 
+    @_action(EDIT_WAITING)
+    def edit(self, request: HttpRequest, queryset: JobQuerySet) -> HttpResponse | None:
+        return self._run_action(request, queryset, EDIT_WAITING)
+
+    @_action(RESCHEDULE)
+    def reschedule(self, request: HttpRequest, queryset: JobQuerySet) -> HttpResponse | None:
+        return self._run_action(request, queryset, RESCHEDULE)
+
     # Permissions
 
     def has_requeue_permission(self, request: HttpRequest, obj: Job | None = None) -> bool:
@@ -182,6 +194,14 @@ class JobActionsAdmin(ReadOnlyAdmin):
 
     def has_edit_permission(self, request: HttpRequest, obj: Job | None = None) -> bool:
         return self._has_permission(request, "edit")
+
+    def has_edit_waiting_permission(self, request: HttpRequest, obj: Job | None = None) -> bool:
+        """Require the permissions with which a user could cancel the job and then edit it."""
+        return self.has_edit_permission(request) and self.has_cancel_permission(request)
+
+    def has_reschedule_permission(self, request: HttpRequest, obj: Job | None = None) -> bool:
+        """Require the permissions to make a job run earlier and later."""
+        return self.has_expedite_permission(request) and self.has_hold_permission(request)
 
     def has_action_permission(self, request: HttpRequest, action: ActionLabels) -> bool:
         return getattr(self, f"has_{action.permission}_permission")(request)
@@ -262,7 +282,7 @@ class JobActionsAdmin(ReadOnlyAdmin):
         return [
             action
             for action in actions
-            if (REQUEUE if action is EDIT else action).name in names and self.has_action_permission(request, action)
+            if EDITS.get(action.name, action.name) in names and self.has_action_permission(request, action)
         ]
 
     def _check_action_permissions(self, request: HttpRequest) -> None:
@@ -314,12 +334,12 @@ class JobActionsAdmin(ReadOnlyAdmin):
         data = request.POST if request.method == "POST" else None
         is_scheduled = action in (REQUEUE, EDIT) and times_to_keep(self.get_queryset(request).filter(pk=job.pk))
         form: ActionForm
-        if action is EDIT:
+        if action.name in EDITS:
             form = EditForm(data, job, is_raw="raw" in request.GET)
         elif is_scheduled:  # the button on the job's page posts too, which must not count as a cleared checkbox
             form = ActionForm(data if _is_confirmed(request) else None)
         else:
-            return self._bulk_form(action, data) if action is MOVE else None
+            return self._bulk_form(action, data) if action in HAVE_FORMS else None
         if is_scheduled:
             form.offer_keep_time(format_html(str(KEEP_TIME_ONE), time=datetime_html(job.available_at)))
         return form
@@ -339,7 +359,9 @@ class JobActionsAdmin(ReadOnlyAdmin):
             "form": form,
             "job": job,
             "call": call,
-            "last_error": call.scrub(job.last_error or "") if action is EDIT else "",
+            "last_error": call.scrub(job.last_error or "") if action.name in EDITS else "",
+            "is_edit": action.name in EDITS,
+            "due": datetime_html(job.available_at),
             "job_url": self._job_url(request, str(job.pk)),
             # Django's own action menu posts a requeue to the job's page.
             "form_url": self._job_url(request, str(job.pk), action.name) if action is REQUEUE else "",
@@ -347,6 +369,8 @@ class JobActionsAdmin(ReadOnlyAdmin):
         return TemplateResponse(request, "admin/django_pgqueue/job/action_form.html", context)
 
     def _bulk_form(self, action: ActionLabels, data: Any) -> ActionForm:
+        if action is RESCHEDULE:
+            return RescheduleForm(data)
         if action is not MOVE:
             return RequeueForm(data) if action is REQUEUE else ActionForm(data)
         queues = [backend.queues for backend in our_backends() if backend.uses_database(self.database)]
@@ -359,8 +383,8 @@ class JobActionsAdmin(ReadOnlyAdmin):
         if not selects_across(request):
             return [queryset]
         applicable = queryset.filter(status__in=action.from_statuses)
-        # A limit or a period applies to all jobs together, and a later slice could contain the copies of earlier jobs.
-        if action is RUN_AGAIN or options.keys() & {"limit", "spread"}:
+        # These options apply to all jobs together, and a later slice could contain the copies of earlier jobs.
+        if action is RUN_AGAIN or options.keys() & {"limit", "spread", "when"}:
             return [applicable]
         return list(self._changelist(request).parts(applicable))[::-1]
 
@@ -423,9 +447,9 @@ class JobActionsAdmin(ReadOnlyAdmin):
             if changelist
             else count_in([queryset.order_by()], action.from_statuses)
         )
-        # Which jobs a move changes depends on the form.
+        # Which jobs a move or a new time changes depends on the form.
         jobs = Job.objects.using(self.database).filter(has_id(ids)).dry_run()
-        outcome = Changed(len(ids), 0, 0) if action is MOVE else getattr(jobs, action.name)()
+        outcome = Changed(len(ids), 0, 0) if action in HAVE_FORMS else getattr(jobs, action.name)()
         is_capped = isinstance(matching, AtLeast) and len(ids) >= matching
         may_have_more_cancelled = is_capped and request.GET.get("status") != Status.FAILED
         if action is REQUEUE and (may_have_more_cancelled or times_to_keep(jobs)):
@@ -462,7 +486,7 @@ def _applies(action: ActionLabels, job: Job) -> bool:
         return seconds_between(timezone.now(), job.available_at) > 0
     if action is UNHOLD:  # its next attempt would hold it again
         return holding_effect(job) is None
-    return action is not EDIT or call_of(job).is_known
+    return action.name not in EDITS or call_of(job).is_known
 
 
 def _remove_action_choices(context: dict[str, Any]) -> None:
@@ -477,7 +501,7 @@ def _remove_action_choices(context: dict[str, Any]) -> None:
 
 
 def _needs_confirmation(request: HttpRequest, jobs: models.QuerySet, action: ActionLabels) -> bool:
-    if action is MOVE or selects_across(request) or len(_selected(request)) > CONFIRMATION_THRESHOLD:
+    if action in HAVE_FORMS or selects_across(request) or len(_selected(request)) > CONFIRMATION_THRESHOLD:
         return True
     return action is REQUEUE and bool(times_to_keep(jobs))
 

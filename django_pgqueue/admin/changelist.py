@@ -38,7 +38,7 @@ from django_pgqueue.models.search import GROUP_PREFIX, Search
 from django_pgqueue.models.statuses import ORDERINGS, STATES, IndexRange, index_ranges, index_scans, stored_statuses
 
 from .display import duration_in_words
-from .filters import DATE_PARAMETERS, MenuFilter, StatusFilter
+from .filters import DATE_PARAMETERS, MenuFilter, StatusFilter, TimeFilter
 
 COUNTED_ROWS = 10_000
 NEWEST_ROWS = 10_000
@@ -166,6 +166,7 @@ class CappedPaginator(Paginator):
     pinned_ids: Sequence[int] = ()
     access = Access.FILTERED_INDEX
     ranges: Sequence[IndexRange] = ()  # if the rows are in several indexes
+    last_id: int | None = None  # a scan of one slice ends here instead of at the newest job
     has_partial_matches = False  # a text search, which finds its matches in advance, left out older jobs
 
     @cached_property
@@ -208,7 +209,7 @@ class CappedPaginator(Paginator):
     def _found(self) -> slices.SearchResult:
         if self.access is Access.FILTERED_INDEX:
             return slices.SearchResult(self._first_ids(self.limit))
-        return slices.search(self._rows, self.limit, everywhere=self.access is Access.EVERYWHERE)
+        return slices.search(self._rows, self.limit, everywhere=self.access is Access.EVERYWHERE, last_id=self.last_id)
 
     @property
     def is_partial(self) -> bool:
@@ -271,16 +272,23 @@ class JobChangeList(ChangeList):
     def get_filters_params(self, params: Any = None) -> dict[str, Any]:
         return {name: value for name, value in super().get_filters_params(params).items() if name != EVERYWHERE_VAR}
 
-    def partial_search(self) -> dict[str, str] | None:
+    def partial_search(self) -> dict[str, Any] | None:
         """Return the number of jobs *searched* and the *url* of a full search, or ``None`` if all were searched."""
         if not self._paginator.is_partial:
             return None
-        return {"searched": format_count(slices.SLICE_ROWS), "url": self.get_query_string({EVERYWHERE_VAR: "1"})}
+        return {
+            "searched": format_count(slices.SLICE_ROWS),
+            "url": self.get_query_string({EVERYWHERE_VAR: "1"}),
+            "has_last_date": self._paginator.last_id is not None,
+        }
 
     def retention(self) -> str:
         """Return how long done jobs are kept if that may be why a search or filter found nothing, otherwise ""."""
         is_filtered = self.query or self.has_active_filters
         if self.result_count or not is_filtered or self.status not in (None, Status.DONE, Status.CANCELLED):
+            return ""
+        has_invalid_dates = any(isinstance(spec, TimeFilter) and spec.dates.errors for spec in self.filter_specs)
+        if self._paginator.is_partial or has_invalid_dates:
             return ""
         periods = [
             backend.settings.retention_seconds

@@ -10,7 +10,7 @@ page does.
 
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from datetime import datetime, time, timedelta
+from datetime import date, datetime, time, timedelta
 from typing import Any, NamedTuple
 
 from django import forms
@@ -26,6 +26,7 @@ from django.utils.translation import gettext_lazy as _
 from django_pgqueue import registry
 from django_pgqueue.core.backends import our_backends
 from django_pgqueue.core.states import Status
+from django_pgqueue.core.times import check_year
 from django_pgqueue.db import scan
 from django_pgqueue.db.base import Connection, fetch
 from django_pgqueue.models import Job, slices
@@ -38,6 +39,7 @@ from . import dead_letters
 
 DATE_PARAMETERS = {"from": pgettext_lazy("date range", "From"), "to": pgettext_lazy("date range", "To")}
 MAX_STORED_TASKS = 1_000
+LAST_ID = "_pgqueue_last_id"  # an attribute of the request: where a search of past dates begins
 OUT_OF_ORDER_ROWS = 1_000  # margin for concurrent inserts, whose IDs may be out of order
 
 # Only a process's first call reads many rows. Later ones read the jobs added since then, and a margin. The newest ID is
@@ -208,13 +210,25 @@ class Period(NamedTuple):
     length: timedelta
 
 
+class DayField(forms.DateField):
+    widget = forms.DateInput({"type": "date"})
+
+    def validate(self, value: date | None) -> None:
+        super().validate(value)
+        try:
+            if value is not None:
+                check_year(value)
+        except ValueError as error:
+            raise forms.ValidationError(str(error)) from None
+
+
 class DateRangeForm(forms.Form):
     """The first and the last day of a range. Either may be left out."""
 
     def __init__(self, data: Mapping[str, Any]) -> None:
         super().__init__(data, label_suffix="")
         for name, label in DATE_PARAMETERS.items():  # "from" can't be the name of an attribute
-            self.fields[name] = forms.DateField(label=label, required=False, widget=forms.DateInput({"type": "date"}))
+            self.fields[name] = DayField(label=label, required=False)
 
     def clean(self) -> None:
         first, last = map(self.cleaned_data.get, DATE_PARAMETERS)
@@ -280,6 +294,9 @@ class TimeFilter(MenuFilter):
         if last := self.dates.cleaned_data["to"]:
             end = datetime.combine(last, time.max, zone).replace(fold=1)  # some zones repeat the last hour of a day
             queryset = queryset.filter(**{"finished_at__lte" if self.lists_failed_jobs else "created_at__lte": end})
+            # This is no filter, because imported jobs and deferred calls are older than their IDs suggest.
+            first_later_id = _first_id_since(connections[queryset.db], timedelta(0), end)
+            setattr(request, LAST_ID, first_later_id + OUT_OF_ORDER_ROWS)
         return queryset
 
     def _since(
@@ -289,7 +306,8 @@ class TimeFilter(MenuFilter):
         since = start or Now() - age
         if self.lists_failed_jobs:
             return jobs.filter(finished_at__gte=since)
-        return jobs.filter(pk__gte=_first_id_within(connections[jobs.db], age, start), created_at__gte=since)
+        first_id = _first_id_since(connections[jobs.db], age, start)
+        return jobs.filter(pk__gte=first_id - OUT_OF_ORDER_ROWS, created_at__gte=since)
 
 
 class ErrorFilter(ExactFilter):
@@ -349,7 +367,6 @@ class DependentsFilter(DependenciesFilter):
         return dependents_of(job)
 
 
-def _first_id_within(connection: Connection, length: timedelta, start: datetime | None = None) -> int:
-    """Return a close lower bound for the IDs of the jobs created since *start*, or else within the last *length*."""
-    first_id = fetch(connection, FIRST_ID_SQL, {"age": length, "start": start})[0][0]
-    return max(0, (first_id or 0) - OUT_OF_ORDER_ROWS)
+def _first_id_since(connection: Connection, length: timedelta, start: datetime | None = None) -> int:
+    """Return roughly the first ID of the jobs created since *start*, or else within the last *length*."""
+    return fetch(connection, FIRST_ID_SQL, {"age": length, "start": start})[0][0] or 0

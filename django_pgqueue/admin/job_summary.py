@@ -19,7 +19,7 @@ from django_pgqueue.models import Job
 from django_pgqueue.models.calls import Call, stored_json
 from django_pgqueue.models.search import group_search
 from django_pgqueue.models.statuses import shown_status
-from django_pgqueue.monitoring.wait_reasons import queue_position, wait_reason
+from django_pgqueue.monitoring.wait_reasons import queue_position, task_pause, wait_reason
 
 from .display import duration_in_words, relative_time, seconds_between
 
@@ -28,6 +28,8 @@ SHOWN_MESSAGE_CHARS = 200
 
 def summary_html(job: Job, call: Call, error_class: str, now: datetime, list_url: str, site_name: str) -> SafeString:
     """Describe the state of *job*. *error_class* is that of its last failed attempt, if any."""
+    if pause := task_pause(job):
+        return format_html("{}", pause)
     if shown_status(job, now) in (Status.BLOCKED, Status.HELD) and (
         reason := wait_reason_html(job, call, list_url, site_name)
     ):

@@ -29,8 +29,18 @@ from django_pgqueue.models.search import GROUP_PREFIX, Search
 from django_pgqueue.models.slices import SearchResult, has_id
 from django_pgqueue.models.statuses import stored_statuses
 
-from . import dead_letters, filters, groups, job_detail, job_summary, paused_queues, task_stats, tracebacks
-from .action_labels import ACTIONS, CANCEL, DISCARD, HOLD, MOVE, REQUEUE, RUN_NOW, TOO_MANY_MATCHES, UNHOLD
+from . import (
+    dead_letters,
+    filters,
+    groups,
+    job_detail,
+    job_summary,
+    paused_queues,
+    paused_tasks,
+    task_stats,
+    tracebacks,
+)
+from .action_labels import ACTIONS, CANCEL, DISCARD, HOLD, MOVE, REQUEUE, RESCHEDULE, RUN_NOW, TOO_MANY_MATCHES, UNHOLD
 from .actions import JobActionsAdmin, selects_across
 from .changelist import EVERYWHERE_VAR, Access, CappedPaginator, JobChangeList, access_for, pinned_job_ids
 from .display import status_html
@@ -83,6 +93,8 @@ class JobAdmin(JobActionsAdmin, JobColumnsAdmin):
         views: list[tuple[str, Any, str]] = [
             ("dead-letters/", self.dead_letters_view, "dead_letters"),
             ("tasks/", lambda request: task_stats.view(self, request), "tasks"),
+            ("tasks/pause/", lambda request: paused_tasks.pause_view(self, request), "pause_task"),
+            ("tasks/resume/", lambda request: paused_tasks.resume_view(self, request), "resume_task"),
             ("groups/", lambda request: groups.view(self, request), "groups"),
             ("<int:job_id>/stack/", self.stack_view, "stack"),
         ]
@@ -97,6 +109,7 @@ class JobAdmin(JobActionsAdmin, JobColumnsAdmin):
         context = {"title": gettext("Jobs"), "pauses": paused_queues.active_pauses(self.database)}
         response = super().changelist_view(request, {**context, **(extra_context or {})})
         if (rendered := getattr(response, "context_data", None)) and "cl" in rendered:
+            rendered |= paused_tasks.context(self, request)
             rendered["matching_actions"] = self._matching_actions(request, rendered["cl"])
         return response
 
@@ -106,7 +119,7 @@ class JobAdmin(JobActionsAdmin, JobColumnsAdmin):
             return []
         actions = [REQUEUE, UNHOLD, MOVE, HOLD, CANCEL, DISCARD] if changelist.status else [REQUEUE, MOVE]
         if request.GET.get("status") in ("scheduled", "retrying"):
-            actions.insert(0, RUN_NOW)
+            actions = [RUN_NOW, RESCHEDULE, *actions]
         statuses = {job.status for job in changelist.result_list}
         return [action for action in self.offered_actions(request, actions) if statuses & set(action.from_statuses)]
 
@@ -122,6 +135,7 @@ class JobAdmin(JobActionsAdmin, JobColumnsAdmin):
         if queryset.model is not self.model:  # the job's history, which may not be stored in PostgreSQL
             return Paginator(queryset, *args, **kwargs)
         paginator: Any = super().get_paginator(request, queryset, *args, **kwargs)
+        paginator.last_id = getattr(request, filters.LAST_ID, None)
         if not set(request.GET) - {PAGE_VAR, EVERYWHERE_VAR}:
             paginator.pinned_ids = pinned_job_ids(queryset)
         if matches := getattr(request, MATCHES, None):
@@ -151,7 +165,7 @@ class JobAdmin(JobActionsAdmin, JobColumnsAdmin):
                 jobs = jobs.filter(status__in=action.from_statuses)
         if access is Access.FILTERED_INDEX:
             return SearchResult(search.ids_in(jobs, limit))
-        return search.first_ids(jobs, limit, everywhere=everywhere)
+        return search.first_ids(jobs, limit, everywhere=everywhere, last_id=getattr(request, filters.LAST_ID, None))
 
     def response_action(self, request: HttpRequest, queryset: models.QuerySet, *args: Any, **kwargs: Any) -> Any:
         if (matches := getattr(request, MATCHES, None)) and len(matches.ids) > MAX_CHANGED_MATCHES:

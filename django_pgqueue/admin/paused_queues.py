@@ -14,13 +14,11 @@ from django.utils.translation import gettext_lazy as _
 from django_pgqueue.core.backends import ConfiguredBackend, our_backends
 from django_pgqueue.core.queues import Queues
 from django_pgqueue.db import paused_queues
-from django_pgqueue.functions import ClockTimestamp
 from django_pgqueue.models import Pause, Worker
+from django_pgqueue.models.pauses import IS_ACTIVE
 
 from .display import datetime_html
 from .readonly import ReadOnlyAdmin
-
-IS_ACTIVE = models.Q(until=None) | models.Q(until__gt=ClockTimestamp())
 
 
 def active_pauses(database: str) -> models.QuerySet:

@@ -20,7 +20,7 @@ from django_pgqueue.db.base import is_lock_conflict
 from django_pgqueue.models.stats import TaskSummary, read_tasks
 from django_pgqueue.problems.detection import locked_tables, read_transaction
 
-from . import charts
+from . import charts, paused_tasks
 from .filters import TimeFilter
 from .readonly import ReadOnlyAdmin
 
@@ -96,6 +96,7 @@ def view(model_admin: ReadOnlyAdmin, request: HttpRequest) -> HttpResponse:
         with read_transaction(model_admin.database) as connection:
             hours = int(TimeFilter.periods[since].length.total_seconds() // HOUR)
             tasks = read_tasks(connection, hours, TREND_PARTS[since])
+            context |= paused_tasks.context(model_admin, request)
     except OperationalError as error:
         if not is_lock_conflict(error):
             raise

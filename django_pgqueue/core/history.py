@@ -12,6 +12,8 @@ from typing import Any, NamedTuple
 from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
+from .formatting import to_local_time
+
 MAX_HISTORY_ENTRIES = 50  # the oldest entry is dropped beyond this
 MAX_OPERATOR_CHARS = 255
 
@@ -23,6 +25,8 @@ DESCRIPTIONS = {
     "cancel": _("Cancelled."),
     "requeue": _("Requeued."),
     "edit_and_requeue": _("Edited and requeued."),
+    "edit": _("Edited."),
+    "reschedule": _("Rescheduled."),
     "run_again": _("Run again as job %(job)s."),
     "copy": _("Created as a copy of job %(job)s."),
 }
@@ -45,8 +49,15 @@ class HistoryEntry(NamedTuple):
         """What happened, as a sentence in the active language. It contains no argument values."""
         if self.action == "move":
             return " ".join(self._moves())
+        if self.action == "reschedule" and len(times := self._due_times()) == 2:
+            return gettext("Rescheduled from %(old)s to %(new)s.") % {"old": times[0], "new": times[1]}
         text = DESCRIPTIONS.get(self.action)
         return self.action if text is None else str(text) % {"job": self.other_job_id or "?"}
+
+    def _due_times(self) -> list[str]:
+        values = self.details.get("available_at")
+        times = filter(None, map(_timestamp, values if isinstance(values, list) else ()))
+        return [f"{to_local_time(each):%Y-%m-%d %H:%M %Z}" for each in times]
 
     def _moves(self) -> list[str]:
         texts = {

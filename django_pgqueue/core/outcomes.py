@@ -11,6 +11,7 @@ Claims and their outcomes: which outcome an attempt has, and how it is logged.
     Released    the task was not called, was interrupted by the     runs again; the attempt does not count
                 worker, or raised `Unavailable`
     Expired     the job's time to start had passed                  cancelled, as expired
+    Postponed   an operator has paused the task                     due later; the attempt does not count
 
 To add an outcome, define its class here, return it from `outcome_for_error`, handle it in `log`, and add its statement
 to `db.finalize`.
@@ -247,6 +248,13 @@ class Released:
 @dataclass(frozen=True, slots=True)
 class Expired(Released):
     """The job expired before this attempt could start. Its claim is released, and it is cancelled."""
+
+
+@dataclass(frozen=True, slots=True)
+class Postponed(Released):
+    """The job's task is paused under *task_path*. Its claim is released with a delay; see `db.paused_tasks`."""
+
+    task_path: str = ""
 
 
 Outcome = Succeeded | Retried | Snoozed | Held | Failed | Cancelled | Released

@@ -113,7 +113,7 @@ SELECT id, false AS was_running, (SELECT count(*) FROM notified) FROM unheld
 
 # When a job could be due. A retry in an ordered group stays admitted, so only its due time keeps it within the group's
 # rate; see sql/lanes_2.sql.
-_EARLIEST_SQL = """GREATEST(clock_timestamp(), (
+EARLIEST_SQL = """GREATEST((SELECT clock_timestamp()), (
                SELECT LEAST(call.due_at, call.started_at + make_interval(secs => job.lane_seconds)) AS ends_at
                  FROM django_pgqueue_lanecall AS call
                 WHERE job.status = 'pending' AND job.lane_rate IS NOT NULL AND job.admission IS DISTINCT FROM 'forced'
@@ -123,7 +123,7 @@ _EARLIEST_SQL = """GREATEST(clock_timestamp(), (
                 LIMIT 1
            ))"""
 
-_IS_EARLY_SQL = f"""status COLLATE "C" IN ('pending', 'blocked') AND available_at > {_EARLIEST_SQL}"""
+_IS_EARLY_SQL = f"""status COLLATE "C" IN ('pending', 'blocked') AND available_at > {EARLIEST_SQL}"""
 
 # A blocked job stays blocked. The trigger requests an admission check for it.
 RUN_NOW_SQL = f"""
@@ -136,7 +136,7 @@ WITH locked AS MATERIALIZED (
        FOR NO KEY UPDATE OF job SKIP LOCKED
 ), advanced AS (
     UPDATE django_pgqueue_job AS job
-       SET available_at = {_EARLIEST_SQL},
+       SET available_at = {EARLIEST_SQL},
            {history_sql("run_now")}
      WHERE id = ANY(ARRAY(SELECT id FROM locked))
     RETURNING id, queue_name, available_at

@@ -1,15 +1,16 @@
-"""Edit the arguments of failed and cancelled jobs and requeue them, in one statement. See `actions` for the locking."""
+"""Edit the arguments of jobs. Failed and cancelled ones are requeued at once. See `actions` for the locking."""
 
 import json
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import ClassVar, NamedTuple
 
 from django_pgqueue import registry
 from django_pgqueue.core import serialization
 from django_pgqueue.core.edits import Call, Edit, edited_keys
 from django_pgqueue.core.keys import REPLACING, Group, Keys
+from django_pgqueue.core.states import WAITING, Status
 from django_pgqueue.core.task_options import options_of
 
 from . import actions
@@ -22,7 +23,7 @@ SELECT id, backend, task_path, args::text, kwargs::text, arg_types::text, if_exi
        job_key, {actions.GROUP_SQL}, lane_limit, lane_rate, lane_seconds, lane_waits
   FROM django_pgqueue_job
  WHERE id = ANY(%(ids)s::bigint[])
-   AND status IN ('failed', 'cancelled')
+   AND status COLLATE "C" = ANY(%(statuses)s::text[])
  ORDER BY id
 """
 
@@ -80,15 +81,16 @@ class Editor:
     edit: Edit
     max_bytes: Mapping[str, int]
     keep_time: bool = False
+    from_statuses: ClassVar[tuple[Status, ...]] = actions.REQUEUE.from_statuses
 
     @property
     def action(self) -> actions.Action:
-        return actions.Action(self._change, actions.REQUEUE.from_statuses, explain=self._explain)
+        return actions.Action(self._change, self.from_statuses, explain=self._explain)
 
     def preview(self, connection: Connection, ids: Sequence[int], sql: str = READ_SQL) -> list[StoredCall]:
-        """Return the failed and cancelled jobs among *ids* as edited. Raise ``ValueError`` if one would be invalid."""
+        """Return the applicable jobs among *ids* as edited. Raise ``ValueError`` if one would be invalid."""
         edited = []
-        for row in fetch(connection, sql, {"ids": list(ids)}):
+        for row in fetch(connection, sql, {"ids": list(ids), "statuses": [each.value for each in self.from_statuses]}):
             job_key, name, *limits = row[7:]
             job = StoredCall._make([*row[:7], Keys(job_key, None if name is None else Group(name, *limits))])
             try:
@@ -138,6 +140,45 @@ class Editor:
         taken = _held_keys(connection, jobs)
         key_held = sum((job.task_path, job.keys.job_key) in taken for job in jobs)
         return len(jobs) - key_held, key_held
+
+
+# A claim may have skipped a job while it was locked, so the workers are notified.
+EDIT_WAITING_SQL = f"""
+WITH edited AS (
+    UPDATE django_pgqueue_job
+       SET (args, kwargs, arg_types) = (
+               SELECT new.args::jsonb, new.kwargs::jsonb, new.arg_types::jsonb
+                 FROM jsonb_to_record(%(jobs)s::jsonb -> id::text) AS new(args text, kwargs text, arg_types text)
+           ),
+           {actions.history_sql("edit", "jsonb_build_object('args', args, 'kwargs', kwargs)")}
+     WHERE id = ANY(%(ids)s::bigint[])
+    RETURNING id, queue_name, available_at
+), notified AS ({notify_queues_sql("edited", NOTIFY)})
+SELECT id, false AS was_running, (SELECT count(*) FROM notified) FROM edited
+"""
+
+
+class WaitingEditor(Editor):
+    """Changes only the arguments of pending, blocked and held jobs."""
+
+    from_statuses = WAITING
+
+    def _edited(self, job: StoredCall) -> StoredCall:
+        edited = super()._edited(job)
+        if edited.keys.job_key != job.keys.job_key:
+            reason = "its job key, which other calls rely on to find duplicates"
+        elif edited.keys != job.keys:
+            reason = "its order key or limit key, and it has no place in the other group"
+        else:
+            return edited
+        raise ValueError(f"These arguments would change {reason}. Cancel the job, and enqueue a new one.")
+
+    def _change(self, connection: Connection, ids: Sequence[int], by: str = "") -> actions.ChangedJobs:
+        values = {job.id: job._asdict() for job in self.preview(connection, ids, LOCK_SQL)}
+        return actions.apply(connection, EDIT_WAITING_SQL, list(values), by, jobs=json.dumps(values))
+
+    def _explain(self, connection: Connection, ids: Sequence[int]) -> tuple[int, int]:
+        return len(self.preview(connection, ids)), 0
 
 
 def _held_keys(connection: Connection, jobs: Sequence[StoredCall]) -> set[tuple[str, str | None]]:

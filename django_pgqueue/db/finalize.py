@@ -31,6 +31,7 @@ from django_pgqueue.core.outcomes import (
     FinalizeResult,
     Held,
     Outcome,
+    Postponed,
     Released,
     Retried,
     Snoozed,
@@ -38,7 +39,7 @@ from django_pgqueue.core.outcomes import (
 )
 from django_pgqueue.exceptions import Interrupted, UnstorableResult
 
-from . import effects, expiry
+from . import effects, expiry, paused_tasks
 from .attempts import RECORD_SQL, Record, record_parameters
 from .base import ERRORS, Connection, defer, fetch, is_lock_conflict, is_refusal, text_for
 from .batches import write_isolating_errors
@@ -206,6 +207,7 @@ _STATUSES_AFTER = {
     Cancelled: ("cancelled",),  # an operator's cancellation increments the version
     Released: (),  # increments the version, unless the job fails
     Expired: (),
+    Postponed: (),
 }
 
 MISSING_SQL = f"""
@@ -261,6 +263,8 @@ def _statements_for(outcomes: Outcomes, result: FinalizeResult) -> list[tuple[Wr
     calls += [(_fail, part) for part in _batches(by_kind[Failed])]
     calls += [(_cancel, part) for part in _batches(by_kind[Cancelled])]
     calls += [(_expire, part) for part in _batches(by_kind[Expired])]
+    for task_path in sorted({outcome.task_path for outcome in by_kind[Postponed]}):
+        calls.append((_postpone, [outcome for outcome in by_kind[Postponed] if outcome.task_path == task_path]))
     for (started, *_), group in groupby(sorted(by_kind[Released], key=_release_group), key=_release_group):
         calls.append((_interrupt if started else _release, list(group)))
     return calls
@@ -447,7 +451,7 @@ def _cancel(connection: Connection, outcomes: list[Cancelled]) -> Outcomes:
 
 # The task was not called, or raised `Unavailable`. The attempt is refunded and not recorded. Incrementing the version
 # invalidates any remaining copy of the claim.
-RELEASE_SQL = f"""
+_RELEASE_SQL = f"""
 WITH released AS (
     UPDATE django_pgqueue_job
        SET status = 'pending',
@@ -455,7 +459,7 @@ WITH released AS (
            attempts = attempts - 1,
            -- The first claim sets both columns to the same time. If that claim is released, the job has never started.
            started_at = NULLIF(started_at, claimed_at),
-           available_at = GREATEST(available_at, clock_timestamp() + make_interval(secs => %(delay)s::float8)),
+           {{assignments}},
            last_error = COALESCE(NULLIF(%(reason)s::text, ''), last_error),
            lease_until = NULL
      WHERE id = ANY(%(ids)s::bigint[])
@@ -465,12 +469,23 @@ WITH released AS (
 ), notified AS ({notify_queues_sql("released")})
 SELECT id, (SELECT count(*) FROM notified) FROM released
 """
+_DELAYED_SQL = "clock_timestamp() + make_interval(secs => %(delay)s::float8)"
+RELEASE_SQL = _RELEASE_SQL.format(assignments=f"available_at = GREATEST(available_at, {_DELAYED_SQL})")
+POSTPONE_SQL = _RELEASE_SQL.format(
+    assignments=f"available_at = {paused_tasks.postponed_until_sql(_DELAYED_SQL)}, claimed_by = NULL"
+)
 
 
 def _release(connection: Connection, outcomes: list[Released]) -> Outcomes:
     delay, reason = outcomes[0].delay_seconds, text_for(connection)(outcomes[0].reason[:MAX_LAST_ERROR_CHARS])
     parameters = {**_claims(outcomes), "delay": delay, "reason": reason, "was_called": outcomes[0].was_called}
     return _change_each(connection, RELEASE_SQL, parameters, outcomes)
+
+
+def _postpone(connection: Connection, outcomes: list[Postponed]) -> Outcomes:
+    delay = paused_tasks.lock_for_postponing(connection, outcomes[0].task_path)
+    parameters = {**_claims(outcomes), "delay": delay, "reason": "", "was_called": False}
+    return _change_each(connection, POSTPONE_SQL, parameters, outcomes)
 
 
 def _expire(connection: Connection, outcomes: list[Released]) -> Outcomes:

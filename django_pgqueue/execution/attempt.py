@@ -114,6 +114,10 @@ class Executor:
         """Run an atomic task by calling *perform* in a transaction. By default, the caller provides the transaction."""
         return perform()
 
+    def postponed(self) -> "FinishedAttempt | None":
+        """Return the attempt if the job must not start, because its task is paused."""
+        return None
+
     def is_outdated(self, task: Task) -> bool:
         """Return whether the job must not start, because it was admitted under limits that differ from *task*'s."""
         return False
@@ -220,6 +224,8 @@ def _steps(job: ClaimedJob, backoff: Backoff | None, earlier: Sequence[EarlierAt
             return FinishedAttempt(job, outcome, None, error, 0.0)
         if imports is not None:
             imports.wait_for_urls(imports.REMAINING_TASKS_SECONDS)
+        if postponed := executor.postponed():  # The job may have a former name of a paused task.
+            return postponed
     try:
         args, kwargs = serialization.decode_call(job.args, job.kwargs, job.arg_types)
     except ValueError as error:

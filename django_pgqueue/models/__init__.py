@@ -12,7 +12,7 @@ from .effects import Effect
 from .jobs import Job, JobAttempt
 from .limits import DeferredCall, LaneCall, LaneFloor, LaneOffer
 from .messages import ConsumedMessage
-from .pauses import Pause
+from .pauses import Pause, TaskPause
 from .querysets import JobQuerySet
 from .quotas import QuotaState
 from .schedules import Declaration, Schedule, ScheduleProgress
@@ -41,11 +41,17 @@ __all__ = [
     "ScheduleProgress",
     "Status",
     "Succeeded",
+    "TaskPause",
     "Totals",
     "Worker",
 ]
 
 # PostgreSQL supports timestamps outside the range of datetime, such as infinity.
-for _field in (*Job._meta.concrete_fields, *Pause._meta.concrete_fields, *LaneCall._meta.concrete_fields):
+for _field in (
+    *Job._meta.concrete_fields,
+    *Pause._meta.concrete_fields,
+    *TaskPause._meta.concrete_fields,
+    *LaneCall._meta.concrete_fields,
+):
     if isinstance(_field, DateTimeField):
         _field.select_format = clamp_timestamp  # type: ignore[method-assign]

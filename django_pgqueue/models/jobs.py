@@ -14,6 +14,7 @@ the previous release keep running during a deployment, so a new column must be n
 """
 
 from collections.abc import Mapping, Sequence
+from datetime import datetime
 from typing import TYPE_CHECKING, Any, ClassVar, Self
 
 from django.core.checks import CheckMessage
@@ -33,15 +34,17 @@ from django_pgqueue.core.conf import (
 )
 from django_pgqueue.core.edits import positional_names
 from django_pgqueue.core.history import HistoryEntry, read_history
+from django_pgqueue.core.parsing import Duration
 from django_pgqueue.core.states import FINISHED, LIVE, WAITING, AttemptOutcome, CancelReason, Status
 from django_pgqueue.db import actions
+from django_pgqueue.db.edits import WaitingEditor
 from django_pgqueue.db.stacks import request_stack
 from django_pgqueue.exceptions import NoStack
 from django_pgqueue.functions import ClockTimestamp
 
 from .databases import QueueQuerySet, database_of
 from .managers import JobManager
-from .querysets import Changed, editor_for
+from .querysets import Changed, editor_for, rescheduler_for
 
 
 class Job(models.Model):
@@ -333,6 +336,23 @@ class Job(models.Model):
         """Change this waiting job's queue or priority. See `JobQuerySet.move`, and `requeue` for the result."""
         job = type(self).objects.using(database_of(self)).filter(pk=self.pk)
         return self._change(job._move_action(queue_name, priority), by)
+
+    @alters_data
+    def edit(
+        self,
+        changes: Mapping[str, Any] | None = None,
+        *,
+        args: Sequence[Any] | None = None,
+        kwargs: Mapping[str, Any] | None = None,
+        by: str = "",
+    ) -> Changed:
+        """Change only this waiting job's arguments. See `JobQuerySet.edit`, and `requeue` for the result."""
+        return self._change(editor_for(changes, args, kwargs, kind=WaitingEditor).action, by)
+
+    @alters_data
+    def reschedule(self, when: datetime | Duration, *, by: str = "") -> Changed:
+        """Change only this waiting job's time. See `JobQuerySet.reschedule`, and `requeue` for the result."""
+        return self._change(rescheduler_for(when, database_of(self)).action, by)
 
     @alters_data
     def cancel(self, *, by: str = "") -> Changed:

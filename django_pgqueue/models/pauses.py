@@ -1,12 +1,25 @@
-"""Paused queues, whether by an operator or by an outage."""
+"""Paused queues, whether by an operator or by an outage, and paused tasks."""
+
+from contextlib import suppress
+from datetime import timedelta
 
 from django.db import models
 from django.utils.translation import gettext_lazy as _
 
+from django_pgqueue import registry
 from django_pgqueue.core.conf import MAX_QUEUE_NAME_LENGTH
+from django_pgqueue.core.errors import storable_text
+from django_pgqueue.db.paused_tasks import current_path
 from django_pgqueue.functions import ClockTimestamp
 
 from .databases import QueueQuerySet
+from .jobs import Job
+from .task_paths import task_hint, task_paths
+from .workers import Worker
+
+FIRST_RELEASE_WITH_TASK_PAUSES = 8
+RECENT_JOBS = 10_000
+IS_ACTIVE = models.Q(until=None) | models.Q(until__gt=ClockTimestamp())
 
 
 class Pause(models.Model):
@@ -38,3 +51,60 @@ class Pause(models.Model):
 
     def __str__(self) -> str:
         return self.queue_name
+
+
+class TaskPause(models.Model):
+    """One request to pause a task; see `db.paused_tasks`. The permission is that for queues."""
+
+    id = models.BigAutoField(_("id"), primary_key=True)
+    task_path = models.TextField(_("task"))
+    paused_by = models.CharField(_("paused by"), max_length=255)
+    note = models.TextField(_("note"), blank=True)
+    paused_at = models.DateTimeField(_("paused at"), db_default=ClockTimestamp())
+    until = models.DateTimeField(_("until"), null=True, blank=True)
+    acknowledged_by = models.JSONField(_("acknowledged by"), default=list)  # the names of workers
+
+    objects = QueueQuerySet.as_manager()
+
+    class Meta:
+        db_table = "django_pgqueue_taskpause"
+        verbose_name = _("paused task")
+        verbose_name_plural = _("paused tasks")
+        default_permissions = ("view",)
+        constraints = [models.UniqueConstraint(fields=["task_path", "paused_by"], name="pgqueue_taskpause_by")]
+
+    def __str__(self) -> str:
+        return self.task_path
+
+
+def path_to_pause(name: str, using: str) -> str:
+    """
+    Return the path of the task that an operator means by *name*. Raise ``ValueError`` if there are none or several.
+
+    The path of a recent job in the database *using* is accepted too, because only the workers may have its task.
+    """
+    name = storable_text(name.strip())
+    for path in registry.paths_named(name):
+        with suppress(registry.UnknownTask):
+            return registry.find(path).module_path
+    known = {*task_paths(), *Job.objects.using(using).order_by("-pk").values_list("task_path", flat=True)[:RECENT_JOBS]}
+    found = {
+        current_path(path) for path in known if path in registry.paths_named(name) or registry.name_of(path) == name
+    }
+    if len(found) > 1:
+        raise ValueError(f"Several tasks are called {name!r}. Specify one of: {', '.join(sorted(found))}.")
+    if not found:
+        raise ValueError(f"Unknown task {name!r:.200}.{task_hint(name, known)}")
+    return found.pop()
+
+
+def unacknowledged_workers(using: str, task_path: str, *, after_seconds: float = 0) -> list[str]:
+    """Return the names of the workers that may still start a paused task, although they have had *after_seconds*."""
+    before = ClockTimestamp() - timedelta(seconds=after_seconds)
+    pauses = TaskPause.objects.using(using).filter(IS_ACTIVE, task_path=task_path, paused_at__lte=before)
+    if not (acknowledgements := list(pauses.values_list("acknowledged_by", flat=True))):
+        return []
+    workers = Worker.objects.using(using).filter(started_at__lte=before)
+    # A worker that is between two runs reads the pause when it starts, if its release knows about pauses.
+    workers = workers.alive() | workers.expected().exclude(release__gte=FIRST_RELEASE_WITH_TASK_PAUSES)
+    return sorted(set(workers.values_list("name", flat=True)).difference(*acknowledgements))

@@ -24,9 +24,11 @@ from django_pgqueue.core.parsing import (
     parse_status,
 )
 from django_pgqueue.core.states import FINISHED, LIVE, Status
+from django_pgqueue.core.times import parse_when
 from django_pgqueue.db import actions, edits, pruning
 from django_pgqueue.db.base import execute, fetch, is_lock_conflict, sqlstate_of
 from django_pgqueue.db.batches import bounded_waits
+from django_pgqueue.db.rescheduling import Rescheduler
 
 from .databases import M, QueueQuerySet, jobs_database
 from .task_paths import task_paths
@@ -145,6 +147,33 @@ class JobQuerySet(QueueQuerySet[M]):
         ``ValueError`` for an invalid priority, or a queue that the jobs' backend doesn't have.
         """
         return self._change(self._move_action(queue_name, priority), each_batch, by)
+
+    @alters_data
+    def edit(
+        self,
+        changes: Mapping[str, Any] | None = None,
+        *,
+        args: Sequence[Any] | None = None,
+        kwargs: Mapping[str, Any] | None = None,
+        each_batch: EachBatch | None = None,
+        by: str = "",
+    ) -> Changed:
+        """
+        Change only the arguments of the pending, blocked and held jobs. See `Job.edit_and_requeue` for the options.
+
+        Raise ``ValueError``, before changing any job, if a new call is invalid or has another job key or group.
+        """
+        return self._preview_and_change(editor_for(changes, args, kwargs, kind=edits.WaitingEditor), each_batch, by)
+
+    @alters_data
+    def reschedule(self, when: datetime | Duration, *, each_batch: EachBatch | None = None, by: str = "") -> Changed:
+        """
+        Make the pending, blocked and held jobs due at a time or after a delay. A time in the past means now.
+
+        Jobs that have joined their order or were started anyway are skipped. Raise ``ValueError``, before changing any
+        job, if one would expire first.
+        """
+        return self._preview_and_change(rescheduler_for(when, self._write_alias), each_batch, by)
 
     @alters_data
     def cancel(self, each_batch: EachBatch | None = None, *, by: str = "") -> Changed:
@@ -324,6 +353,14 @@ class JobQuerySet(QueueQuerySet[M]):
         keys = {job_id: (task_path, job_key) for job_id, task_path, job_key, _ in keyed}
         return keys.keys() - {key: job_id for job_id, key in keys.items()}.values()
 
+    def _preview_and_change(
+        self, changer: edits.Editor | Rescheduler, each_batch: EachBatch | None, by: str
+    ) -> Changed:
+        using = self._write_alias
+        for batch in self.using(using)._batches(status__in=changer.action.from_statuses):
+            changer.preview(connections[using], [*batch])
+        return self._change(changer.action, each_batch, by)
+
     def _change(
         self, action: actions.Action, each_batch: EachBatch | None, by: str, superseded: Collection[int] = ()
     ) -> Changed:
@@ -388,10 +425,16 @@ def editor_for(
     args: Sequence[Any] | None,
     kwargs: Mapping[str, Any] | None,
     keep_time: bool = False,
+    kind: type[edits.Editor] = edits.Editor,
 ) -> edits.Editor:
-    """Validate the arguments of ``edit_and_requeue()``."""
+    """Validate the arguments of ``edit_and_requeue()`` or ``edit()``."""
     max_bytes = {backend.alias: backend.settings.max_json_bytes for backend in our_backends()}
-    return edits.Editor(Edit(changes, args, kwargs), max_bytes, parse_boolean(keep_time, "keep_time"))
+    return kind(Edit(changes, args, kwargs), max_bytes, parse_boolean(keep_time, "keep_time"))
+
+
+def rescheduler_for(when: datetime | Duration, using: str) -> Rescheduler:
+    """Validate the argument of ``reschedule()``."""
+    return Rescheduler.to(parse_when(when), connections[using])
 
 
 def times_to_keep(jobs: models.QuerySet) -> dict[int, datetime]:

@@ -24,7 +24,7 @@ from django_pgqueue.core.states import Status
 
 from .calls import CALL_COLUMNS, PREVIEW_BYTES, UNREADABLE, Call, call_of, with_json_text
 from .jobs import JobAttempt
-from .slices import SearchResult, has_id, slices
+from .slices import SearchResult, has_id, slices, slices_to_search
 from .task_paths import task_paths
 
 ID_PREFIX = "#"
@@ -85,15 +85,17 @@ class Search:
             return jobs.filter(has_name | Q(job_key=self.text))
         return None
 
-    def first_ids(self, jobs: models.QuerySet, limit: int | None, *, everywhere: bool = False) -> SearchResult:
-        """Return up to *limit* matches among *jobs*, from the newest slice of the table or *everywhere*."""
+    def first_ids(
+        self, jobs: models.QuerySet, limit: int | None, *, everywhere: bool = False, last_id: int | None = None
+    ) -> SearchResult:
+        """Return up to *limit* matches among *jobs*, from the `slices_to_search`."""
         ids = self._by_id(jobs)
-        for piece in [] if self.is_indexed else slices(jobs):
+        for piece in [] if self.is_indexed else slices_to_search(jobs, everywhere=everywhere, last_id=last_id):
             ids += self._scan(jobs.filter(piece.ids), None if limit is None else limit - len(ids))
             if len(ids) == limit:
                 break
             if not everywhere:
-                return SearchResult(sorted(ids, reverse=True), is_partial=not piece.is_oldest)
+                return SearchResult(sorted(ids, reverse=True), is_partial=not piece.is_last)
         return SearchResult(self._scan(jobs, limit) if self.is_indexed else sorted(ids, reverse=True))
 
     def ids_in(self, jobs: models.QuerySet, limit: int | None) -> list[int]:

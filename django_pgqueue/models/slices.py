@@ -16,7 +16,7 @@ SLICE_ROWS = 50_000
 
 
 class SearchResult(NamedTuple):
-    """The matching *ids* in list order. If *is_partial*, older jobs that were not searched may also match."""
+    """The matching *ids* in list order. If *is_partial*, jobs that were not searched may also match."""
 
     ids: list[int]
     is_partial: bool = False
@@ -24,28 +24,40 @@ class SearchResult(NamedTuple):
 
 class Slice(NamedTuple):
     ids: models.Q
-    is_oldest: bool
+    is_last: bool  # With this slice, the whole table has been read.
 
 
-def slices(rows: models.QuerySet) -> Iterator[Slice]:
-    """Yield primary key ranges of SLICE_ROWS rows that cover the table of *rows*, newest first."""
+def slices(rows: models.QuerySet, last_id: int | None = None) -> Iterator[Slice]:
+    """Yield primary key ranges of SLICE_ROWS rows that cover the table of *rows* up to *last_id*, newest first."""
     table = rows.model.objects.using(rows.db).order_by("-pk").values_list("pk", flat=True)
-    rest = models.Q()
+    rest = models.Q() if last_id is None else models.Q(pk__lte=last_id)
     while (boundary := table.filter(rest)[SLICE_ROWS:].first()) is not None:
-        yield Slice(rest & models.Q(pk__gt=boundary), is_oldest=False)
+        yield Slice(rest & models.Q(pk__gt=boundary), is_last=False)
         rest = models.Q(pk__lte=boundary)
-    yield Slice(rest, is_oldest=True)
+    yield Slice(rest, is_last=True)
 
 
-def search(rows: models.QuerySet, limit: int, *, everywhere: bool) -> SearchResult:
-    """Return up to *limit* of *rows*, newest first, from the newest slice or, with *everywhere*, from all slices."""
+def slices_to_search(rows: models.QuerySet, *, everywhere: bool, last_id: int | None) -> Iterator[Slice]:
+    """Yield all slices for a search *everywhere*. Otherwise yield the newest, or the one that ends at *last_id*."""
+    if everywhere:
+        yield from slices(rows)
+        return
+    newest = next(slices(rows))
+    if last_id is None or newest.is_last:
+        yield newest
+    else:
+        yield next(slices(rows, last_id))._replace(is_last=False)  # It leaves out the newer jobs.
+
+
+def search(rows: models.QuerySet, limit: int, *, everywhere: bool, last_id: int | None = None) -> SearchResult:
+    """Return up to *limit* of *rows*, newest first, from the `slices_to_search`."""
     ids: list[int] = []
-    for piece in slices(rows):
+    for piece in slices_to_search(rows, everywhere=everywhere, last_id=last_id):
         ids += first_ids(rows.filter(piece.ids).order_by("-pk"), limit - len(ids))
         if len(ids) == limit:
             break
         if not everywhere:
-            return SearchResult(ids, is_partial=not piece.is_oldest)
+            return SearchResult(ids, is_partial=not piece.is_last)
     return SearchResult(ids)
 
 

@@ -1,6 +1,7 @@
 """The tasks that an operator may name: those of the installed apps."""
 
 import sys
+from collections.abc import Iterable
 from functools import cache, lru_cache
 from importlib import import_module
 
@@ -8,12 +9,20 @@ from django.apps import apps
 
 from django_pgqueue import registry
 from django_pgqueue.compat import Task
+from django_pgqueue.core.parsing import nearest
 
 
 def task_paths() -> frozenset[str]:
     """Return the paths of the installed apps' tasks: in ``tasks`` modules, and in others that have been imported."""
     _import_task_modules()
     return _imported_task_paths(len(sys.modules))
+
+
+def task_hint(name: str, paths: Iterable[str]) -> str:
+    """Return a sentence that suggests a task. Only names are compared, because all paths of an app look alike."""
+    by_name = {registry.name_of(path): path for path in sorted(paths)}
+    match = nearest(registry.name_of(name), by_name)
+    return "" if match is None or by_name[match] == name else f" Did you mean {by_name[match]!r}?"
 
 
 @cache

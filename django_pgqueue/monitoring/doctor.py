@@ -19,7 +19,7 @@ from django_pgqueue.core.outcomes import ErrorRecord
 from django_pgqueue.core.serialization import check_call
 from django_pgqueue.core.states import Status
 from django_pgqueue.core.text import manage_command
-from django_pgqueue.db import capacity, diagnostics, health, indexes, quotas, schema
+from django_pgqueue.db import capacity, diagnostics, health, indexes, paused_tasks, quotas, schema
 from django_pgqueue.db.base import Connection
 from django_pgqueue.db.connection import is_pooled, tenant_warning
 from django_pgqueue.db.diagnostics import Call, Holder, Settings, StoredSchedule, Table
@@ -66,6 +66,7 @@ def examine(alias: str) -> list[Problem]:
         found += list(_pooler(alias)) or _connections(connection)  # a pooler has limits of its own
         found += _unused_slots(connection, alias)
         found += _paused_quotas(connection)
+        found += _unreadable_task_pauses(connection)
         found += _jobs_without_queue(alias)
     found += examine_tasks(alias)
     found += _tagged_checks(alias)
@@ -345,6 +346,12 @@ def _paused_quotas(connection: Connection) -> Iterator[Problem]:
             text,
             "If the service accepts calls again, resume it under Concurrency groups in the admin.",
         )
+
+
+def _unreadable_task_pauses(connection: Connection) -> Iterator[Problem]:
+    if not paused_tasks.is_allowed(connection):
+        text = "This role cannot see paused tasks, and its workers ignore them."
+        yield Problem("ignored_pause", Severity.INFO, text, "Grant it access to the table django_pgqueue_taskpause.")
 
 
 def _connections(connection: Connection) -> Iterator[Problem]:

@@ -6,6 +6,7 @@ check carries the message and remedy from `problems`.
 
     database   The database is reachable and has the tables.
     paused     Lists a paused queue. It always passes, and the queue's jobs do not count as waiting.
+               The check ``paused_task`` lists a paused task in the same way.
     workers    Every queue has a live worker.
     loops      The control loops of all live workers are running.
     jobs       No job has waited too long, has an unknown task, is held up by stuck slots or an outage, or has a
@@ -26,7 +27,7 @@ from typing import NamedTuple
 import psycopg
 
 from django_pgqueue.core.formatting import capped, format_count, format_duration
-from django_pgqueue.db import health
+from django_pgqueue.db import health, paused_tasks
 from django_pgqueue.db.base import Connection, is_lock_conflict
 from django_pgqueue.db.connection import Session
 from django_pgqueue.db.health import ReportedWorker
@@ -74,6 +75,7 @@ class _Facts(NamedTuple):
     dependents: int = 0
     maintenance: MaintenanceFacts = MaintenanceFacts()
     schedules: list[health.FailingSchedule] = []
+    task_pauses: list[paused_tasks.PausedTask] = []
 
 
 def run_checks(scope: Scope) -> list[Check]:
@@ -124,6 +126,7 @@ def _read(scope: Scope) -> _Facts:
                     dependents=dependents,
                     maintenance=maintenance,
                     schedules=schedules,
+                    task_pauses=paused_tasks.pauses(connection),
                 )
         except psycopg.Error as error:
             return _Facts(None, workers, active_pauses, error, _locked_by(session, error))
@@ -166,6 +169,8 @@ def _checks(scope: Scope, facts: _Facts) -> Iterator[Check]:
     for pause in facts.pauses:
         if not pause.is_outage:
             yield Check("paused", True, f"The queue {pause}.")
+    for task_pause in facts.task_pauses:
+        yield Check("paused_task", True, f"The task {task_pause}.")
     jobs = facts.jobs if isinstance(facts.jobs, JobFacts) else NO_JOBS
     found = list(queue_problems(scope, facts.workers, jobs))
     yield _check("workers", found, _workers_message(scope, facts.workers))

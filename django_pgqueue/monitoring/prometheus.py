@@ -14,7 +14,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from django_pgqueue.core import conf
 from django_pgqueue.core.backends import our_backends
 from django_pgqueue.core.counters import BUCKET_BOUNDS, MAX_TASKS, Counts, Histogram
-from django_pgqueue.db import health, statistics
+from django_pgqueue.db import health, paused_tasks, statistics
 from django_pgqueue.models import Job, Schedule
 from django_pgqueue.models.databases import jobs_database
 from django_pgqueue.models.stats import QueueStats, empty_queue
@@ -68,9 +68,11 @@ class StatsCollector:
                 if len(counted) < MAX_TASKS:
                     counted.setdefault(labels, Counts())
             maintenance = list(_maintenance(connection))
+            paused = _paused_tasks(connection)
         yield from _gauges(sorted(queues, key=_urgency)[:MAX_QUEUES])
         yield from _counters(counted)
         yield from maintenance
+        yield paused
 
 
 def _maintenance(connection: BaseDatabaseWrapper) -> Iterator[Metric]:
@@ -91,6 +93,13 @@ def _maintenance(connection: BaseDatabaseWrapper) -> Iterator[Metric]:
         for routine, value in sorted(values.items()):
             gauge.add_metric([routine], value)
         yield gauge
+
+
+def _paused_tasks(connection: BaseDatabaseWrapper) -> Metric:
+    gauge = GaugeMetricFamily("pgqueue_task_paused", "1 for each task that an operator has paused.", labels=["task"])
+    for path in sorted({pause.task_path for pause in paused_tasks.pauses(connection)}):
+        gauge.add_metric([path], 1)
+    return gauge
 
 
 def _urgency(queue: QueueStats) -> tuple[bool, bool, float]:

@@ -8,11 +8,13 @@ from django.utils.translation import gettext, ngettext
 
 from django_pgqueue.core.formatting import format_count, format_duration
 from django_pgqueue.core.states import Status
+from django_pgqueue.db import paused_tasks
 from django_pgqueue.db.limits import blocked_jobs
 from django_pgqueue.models import DeferredCall, Job
 from django_pgqueue.models.calls import call_of
 from django_pgqueue.models.dependencies import dependency_counts, waits_for_dependencies
 from django_pgqueue.models.effects import holding_effect
+from django_pgqueue.problems.tasks import describe_pause
 
 
 class Message(NamedTuple):
@@ -56,6 +58,15 @@ def wait_reason(job: Job) -> Message | None:
     if _count_ahead(job) < min(capacity, blocked_jobs.COUNTED_JOBS):
         return Message(gettext("Waiting for a worker; “{key}” has free capacity."), {"key": key})
     return Message(gettext("Waiting for earlier jobs of “{key}”."), {"key": key})
+
+
+def task_pause(job: Job) -> Message | None:
+    """Return who has paused the task of *job*, if the job is pending or blocked."""
+    if job.status not in (Status.PENDING, Status.BLOCKED):
+        return None
+    active = paused_tasks.pauses_for(job.task_path, paused_tasks.pauses(connections[job._state.db or "default"]))
+    text = gettext("Waiting for its task to be resumed. {pauses}")
+    return Message(text, {"pauses": " ".join(map(describe_pause, active))}) if active else None
 
 
 def queue_position(job: Job) -> Message | None:

@@ -10,13 +10,14 @@ from django.utils.translation import gettext
 
 from django_pgqueue.core import conf
 from django_pgqueue.core.backends import our_backends
-from django_pgqueue.db import effects, health
+from django_pgqueue.db import effects, health, paused_tasks
 from django_pgqueue.db.base import PLANNER_SETTINGS_SQL, Connection, execute, is_lock_conflict
 from django_pgqueue.db.dependencies import reports
 from django_pgqueue.db.locks import table_lockers
 from django_pgqueue.db.paused_queues import pauses
 from django_pgqueue.models import Job, Schedule
 from django_pgqueue.models.databases import jobs_database
+from django_pgqueue.models.pauses import unacknowledged_workers
 from django_pgqueue.models.schedules import SETUP_REMEDY, with_setup_errors
 
 from . import blocked_jobs, jobs, locks, maintenance, releases, tasks, workers
@@ -25,6 +26,7 @@ from .problem import Problem, Severity, incomplete_check
 from .scope import Scope, schedule_tolerance, serves
 
 TIMEOUTS_SQL = "SET LOCAL lock_timeout = '500ms'; SET LOCAL statement_timeout = '3s'"
+ACKNOWLEDGE_SECONDS = 10.0  # Workers poll for pauses every two seconds.
 SHOWN_SCHEDULES = 100
 RECENT_SECONDS = 3_600.0  # older failures and lost workers are not reported
 
@@ -63,6 +65,15 @@ def locked_tables(alias: str) -> Problem:
         return locks.locked_tables(table_lockers(connection))
 
 
+def _paused_tasks(connection: Connection, alias: str, backend: str) -> list[Problem]:
+    active = paused_tasks.pauses(connection)
+    found = [tasks.paused_task(pause, backend) for pause in active]
+    for path in dict.fromkeys(pause.task_path for pause in active):
+        if names := unacknowledged_workers(alias, path, after_seconds=ACKNOWLEDGE_SECONDS):
+            found.append(tasks.ignored_pause(path, names))
+    return found
+
+
 def _run_checks(connection: Connection, alias: str, counted: Mapping[str, int]) -> list[Problem]:
     reported = health.reported_workers(connection)
     unusable = {each.pk: each for each in with_setup_errors(Schedule.objects.using(alias).filter(is_enabled=True))}
@@ -70,8 +81,10 @@ def _run_checks(connection: Connection, alias: str, counted: Mapping[str, int]) 
         jobs.unusable_schedule(each.name, each.setup_error, str(SETUP_REMEDY))
         for each in islice(unusable.values(), SHOWN_SCHEDULES)
     ]
+    backend_alias = next((backend.alias for backend in our_backends() if backend.uses_database(alias)), "default")
+    found += _paused_tasks(connection, alias, backend_alias)
     if not reported and health.is_unused(connection):
-        return found or [workers.first_steps()]
+        return found if unusable else [*found, workers.first_steps()]
     all_live: list[health.ReportedWorker] = []
     unchecked: list[object] = []
     unscheduled: list[str] = []
@@ -105,7 +118,6 @@ def _run_checks(connection: Connection, alias: str, counted: Mapping[str, int]) 
     found += tasks.long_jobs(health.long_jobs(connection, HUNG_AFTER_SECONDS))
     found += jobs.unanswered_effects(effects.unanswered(connection), alias)
     stuck = reports.stuck(connection, blocked_jobs.COUNTED_DEPENDENTS)
-    backend_alias = next((backend.alias for backend in our_backends() if backend.uses_database(alias)), "default")
     found += blocked_jobs.stuck_dependents(stuck.ids, backend_alias)
     for schedule in health.failing_schedules(connection, schedule_tolerance(all_live), unscheduled):
         if schedule.id not in unusable:

@@ -12,8 +12,9 @@ from django_pgqueue.core.formatting import AtLeast, capped, format_count, format
 from django_pgqueue.core.task_options import effective_timeout
 from django_pgqueue.core.text import manage_command
 from django_pgqueue.db.health import COUNT_LIMIT, FailingTask, JobOfUnknownTask, LongJob
+from django_pgqueue.db.paused_tasks import PausedTask
 
-from .problem import Problem, Severity, format_timestamp, jobs_page, quoted, with_command
+from .problem import Link, Problem, Severity, format_timestamp, jobs_page, names, quoted, with_command
 
 
 def failing_tasks(tasks: Sequence[FailingTask]) -> Iterator[Problem]:
@@ -101,3 +102,34 @@ def dead_letters(count: int, last_at: datetime) -> Problem:
     ) % {"count": format_count(capped(count, COUNT_LIMIT)), "time": _format_time(last_at)}
     remedy = gettext("Requeue the jobs that are still needed, and discard the rest.")
     return Problem("dead_letters", Severity.INFO, text, remedy, jobs_page(status="failed"))
+
+
+def paused_task(pause: PausedTask, backend: str) -> Problem:
+    remedy = with_command(
+        gettext("To resume it, run: %(command)s"),
+        manage_command("pgqueue resume-task", pause.task_path, by=pause.paused_by, backend=backend),
+    )
+    return Problem("paused_task", Severity.INFO, describe_pause(pause), remedy, Link("django_pgqueue_job_tasks", {}))
+
+
+def ignored_pause(task_path: str, workers: Sequence[str]) -> Problem:
+    text = gettext("Task %(task)s may still be running.") % {"task": quoted(task_path)}
+    remedy = gettext("Restart these workers with the current release, and with access to django_pgqueue_taskpause.")
+    return Problem("ignored_pause", Severity.WARNING, f"{text} {describe_unacknowledged(workers)}", remedy)
+
+
+def describe_pause(pause: PausedTask) -> str:
+    text = gettext("Task %(task)s was paused by %(name)s on %(since)s%(note)s.") % {
+        "task": quoted(pause.task_path),
+        "name": pause.paused_by,
+        "since": format_timestamp(pause.paused_at),
+        "note": f" ({' '.join(pause.note.split())})" if pause.note else "",
+    }
+    if pause.until is None:
+        return text
+    end = gettext("The pause ends on %(until)s.") % {"until": format_timestamp(pause.until)}
+    return f"{text} {end}"
+
+
+def describe_unacknowledged(workers: Sequence[str]) -> str:
+    return gettext("The pause has not been acknowledged by %(workers)s.") % {"workers": names(workers)}

@@ -112,13 +112,13 @@ def test_filter_of_a_subclass_keeps_the_sidebar(admin, monkeypatch):
 
 def test_running_jobs_show_duration_and_worker_longest_first(admin):
     now = timezone.now()
-    young = make_job("running", claimed_at=now - timedelta(seconds=90), claimed_by="web-1:12:1")
+    young = make_job("running", claimed_at=now - timedelta(minutes=90), claimed_by="web-1:12:1")
     old = make_job("running", claimed_at=now - timedelta(hours=3), claimed_by="web-2:13:1")
 
     response = admin.get(LIST + "?status=running")
 
     assert shown_ids(response) == [old.pk, young.pk]
-    assert {"3 h", "90 s", "web-1", "web-2"} <= cells_of(text_of(response))
+    assert {"3 h", "90 min", "web-1", "web-2"} <= cells_of(text_of(response))
 
 
 def test_unfiltered_list_pins_running_and_recently_failed_jobs(admin):
@@ -219,8 +219,8 @@ def test_binary_search_finds_first_job_of_period(count, monkeypatch):
     ids = [job.pk for job in Job.objects.bulk_create(old + young)]
     Job.objects.filter(pk__in=ids[:count:3]).delete()  # gaps
 
-    first_id = filters._first_id_within(connection, timedelta(hours=1))
-    assert filters._first_id_within(connection, timedelta(0), timezone.now() - timedelta(hours=1)) == first_id
+    first_id = filters._first_id_since(connection, timedelta(hours=1))
+    assert filters._first_id_since(connection, timedelta(0), timezone.now() - timedelta(hours=1)) == first_id
 
     assert list(Job.objects.filter(pk__gte=first_id).order_by("pk").values_list("pk", flat=True)) == ids[count:]
 
@@ -229,7 +229,7 @@ def test_time_filter_is_empty_if_all_jobs_are_older(admin):
     ids = make_jobs(3)
     Job.objects.update(created_at=timezone.now() - timedelta(days=1))
 
-    assert filters._first_id_within(connection, timedelta(hours=1)) <= ids[-1] + 1
+    assert filters._first_id_since(connection, timedelta(hours=1)) <= ids[-1] + 1
     assert shown_ids(admin.get(LIST + "?since=hour")) == []
 
 

@@ -4,6 +4,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
+from django_pgqueue.admin import filters
 from django_pgqueue.models import Job, slices
 from tests.support.admin_pages import LIST, NOON, make_job, run_action, shown_ids, text_of
 from tests.support.helpers import backend
@@ -30,7 +31,7 @@ def test_dates_select_whole_days_in_the_projects_time_zone(admin, settings, use_
     assert shown_ids(admin.get(LIST, {"from": day, "to": day})) == [last, first]
     assert shown_ids(admin.get(LIST, {"from": day, "to": ""})) == [after, last, first]
     assert shown_ids(admin.get(LIST, {"to": day})) == [last, first, before]
-    assert len(shown_ids(admin.get(LIST, {"from": "0001-01-01", "to": "9999-12-31"}))) == 4
+    assert len(shown_ids(admin.get(LIST, {"from": "1000-01-01", "to": "9999-12-31"}))) == 4
 
 
 def test_dead_letters_are_selected_by_the_date_of_their_failure(admin):
@@ -43,6 +44,8 @@ def test_dead_letters_are_selected_by_the_date_of_their_failure(admin):
     ("query", "error"),
     [
         ("from=2026-02-30", "Enter a valid date."),
+        ("from=0026-03-01", "Enter the year with four digits."),
+        ("to=0026-03-01", "Enter the year with four digits."),
         ("to=%00<script>", "Enter a valid date."),
         ("from=2026-03-02&to=2026-03-01", "The first date must not be after the last."),
     ],
@@ -56,6 +59,31 @@ def test_invalid_dates_are_explained_and_select_nothing(admin, query, error):
     assert error in text_of(response)
     assert 'name="filter" open>' in text_of(response)
     assert "<script>" not in text_of(response)
+    assert "are deleted" not in text_of(response)
+
+
+@pytest.mark.parametrize("others", [{}, {"status": "done"}, {"queue": "default"}, {"q": "needle"}], ids=str)
+def test_a_past_day_is_listed_from_its_own_slice(admin, monkeypatch, others):
+    monkeypatch.setattr(slices, "SLICE_ROWS", 3)
+    monkeypatch.setattr(filters, "OUT_OF_ORDER_ROWS", 0)
+    days = [-1, -1, 0, 0, 1, 1, 1, 1, 1, 1, 0]  # The last job was imported.
+    ids = [make_job("done", created_at=NOON + timedelta(days=each), args=["needle"]).pk for each in days]
+    query = {"from": "2026-03-01", "to": "2026-03-01", **others}
+
+    response = admin.get(LIST, query)
+
+    assert shown_ids(response) == [ids[3], ids[2]]
+    assert "going back from the last date" in text_of(response)
+    assert shown_ids(admin.get(LIST, query | {"everywhere": 1})) == [ids[-1], ids[3], ids[2]]
+
+
+@pytest.mark.parametrize("query", ["q=needle", "queue=slow", "to=2026-03-01"])
+def test_only_a_complete_search_suggests_deletion(admin, monkeypatch, query):
+    monkeypatch.setattr(slices, "SLICE_ROWS", 1)
+    make_job(), make_job()
+
+    assert "are deleted" not in text_of(admin.get(f"{LIST}?{query}"))
+    assert "are deleted" in text_of(admin.get(f"{LIST}?{query}&everywhere=1"))
 
 
 def test_an_action_on_all_matching_jobs_names_and_respects_the_dates(admin):

@@ -100,6 +100,7 @@ class TestPages:
             "run_now": "Ausgewählte Aufträge jetzt ausführen",
             "run_again": "Ausgewählte Aufträge erneut ausführen",
             "move": "Warteschlange oder Priorität ausgewählter Aufträge ändern",
+            "reschedule": "Ausgewählte Aufträge umplanen",
             "hold": "Ausgewählte Aufträge zurückhalten",
             "unhold": "Ausgewählte Aufträge freigeben",
             "start_anyway": "Ausgewählte Aufträge trotzdem jetzt starten",

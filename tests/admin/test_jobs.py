@@ -93,7 +93,7 @@ def test_list_query_count_is_bounded_for_non_superuser(viewer):
     with CaptureQueriesContext(connection) as statements:
         viewer.get(LIST)
 
-    assert len(statements) <= 12
+    assert len(statements) <= 14
 
 
 @pytest.mark.system

@@ -16,7 +16,7 @@ from django.urls import reverse
 
 from django_pgqueue.admin import JobAdmin
 from django_pgqueue.admin.actions import ACTIONS_ARE_ON_PAGES
-from django_pgqueue.models import Effect, Job, Pause, QuotaState
+from django_pgqueue.models import Effect, Job, Pause, QuotaState, TaskPause
 from django_pgqueue.models.tables import queue_models
 from tests.support.admin_pages import make_failed_dependencies, make_job, run_page_action
 from tests.support.app.tasks import nothing
@@ -48,9 +48,9 @@ def make_paused_quota():
 
 
 class Change(NamedTuple):
-    """With *permission*, posting *data* changes something about the row from *make_row*."""
+    """With all *permissions*, posting *data* changes something about the row from *make_row*."""
 
-    permission: str
+    permissions: str
     make_row: Any
     data: dict = {}
 
@@ -69,6 +69,10 @@ CHANGES = {
     "job_unhold": Change("hold_job", job("held")),
     "job_start_anyway": Change("start_job", job("blocked")),
     "job_move": Change("move_job", job("pending"), {"priority": 5}),
+    "job_edit": Change("edit_job cancel_job", job("pending"), {"argument-a": 3, "argument-b": 4}),
+    "job_reschedule": Change("expedite_job hold_job", job("pending"), {"when": "2h"}),
+    "job_pause_task": Change("pause_queue", job("pending"), {"task": nothing.module_path}),
+    "job_resume_task": Change("pause_queue", lambda: TaskPause.objects.create(task_path="a.b"), {"task": "a.b"}),
     "job_cancel": Change("cancel_job", job("pending")),
     "job_discard": Change("discard_job", job("failed")),
     "job_groups": Change("pause_queue", make_paused_quota, {"quota": 1}),
@@ -165,14 +169,15 @@ def test_every_action_and_url_is_known_to_change_something_or_not():
 
 @pytest.mark.parametrize("endpoint", [each for each in ENDPOINTS if each.name in CHANGES], ids=str)
 def test_a_change_needs_exactly_its_permission(client_with, endpoint):
-    permission, make_row, data = CHANGES[endpoint.name]
+    permissions, make_row, data = CHANGES[endpoint.name]
     row = make_row()
     before = stored_rows()
 
-    endpoint.post(client_with(lambda name: name != permission), row, data)
-    assert stored_rows() == before
+    for missing in permissions.split():
+        endpoint.post(client_with(missing.__ne__), row, data)
+        assert stored_rows() == before
 
-    endpoint.post(client_with(lambda name: name in (permission, f"view_{endpoint.model}")), row, data)
+    endpoint.post(client_with(lambda name: name in (*permissions.split(), f"view_{endpoint.model}")), row, data)
     assert any(table.startswith(APP) for table, _ in stored_rows() ^ before)
 
 

@@ -13,6 +13,7 @@ from django_pgqueue.core.outcomes import (
     Expired,
     Failed,
     Held,
+    Postponed,
     Released,
     Retried,
     Snoozed,
@@ -45,6 +46,7 @@ OUTCOMES = {
     "cancel": lambda claim: Cancelled(claim, ERROR),
     "expire": Expired,
     "release": Released,
+    "postpone": Postponed,
     "interrupt": lambda claim: Released(claim, started=True),
 }
 

@@ -5,6 +5,7 @@ The tables are in a separate schema whose clock only moves when the test advance
 Cursors and batches are lowered to a few rows, so that small cases reach the code that large ones use.
 """
 
+import math
 import time
 from collections import Counter
 from contextlib import ExitStack
@@ -27,13 +28,14 @@ from django_pgqueue.core.outcomes import (
     Expired,
     Failed,
     Held,
+    Postponed,
     Released,
     Retried,
     Snoozed,
     Succeeded,
     outcome_for_error,
 )
-from django_pgqueue.db import effects, expiry, paused_queues, pruning, running
+from django_pgqueue.db import effects, expiry, paused_queues, paused_tasks, pruning, running
 from django_pgqueue.db.dependencies import checks
 from django_pgqueue.db.limits import admission
 from django_pgqueue.exceptions import Unavailable
@@ -146,8 +148,9 @@ class KeysMachine(RuleBasedStateMachine):
         self.model = Model(dict(TASKS), BEGINNING)
         self.claimed = {}  # the last claim of each job, by id
         self.pauses = set()  # (queue, by)
+        self.paused_tasks = set()  # names
         self.versions = 0
-        self.dumped_at = self.paused_at = self.burst_at = BEGINNING
+        self.dumped_at = self.paused_at = self.task_paused_at = self.burst_at = BEGINNING
         self.uncommitted = None  # a dependent job
         self.open_transaction = ExitStack()
         deploy(TASKS)
@@ -390,12 +393,14 @@ class KeysMachine(RuleBasedStateMachine):
             kind = "fail"
         if model.is_overdue(job):
             kind = "expire with effect" if job.has_open_effect else "expire"
-        job.attempts -= kind in ("snooze", "hold", "release", "outage", "expire", "expire with effect")
-        job.claims -= kind in ("release", "outage") and job.claims == 1
+        if job.name in self.paused_tasks:
+            kind = "postpone"
+        job.attempts -= kind in ("postpone", "snooze", "hold", "release", "outage", "expire", "expire with effect")
+        job.claims -= kind in ("postpone", "release", "outage") and job.claims == 1
         job.has_snoozed |= kind == "snooze"
         if kind == "retry":
             job.failed_claim = job.claimed
-        if kind in ("release", "unreadable", "expire"):
+        if kind in ("postpone", "release", "unreadable", "expire"):
             model.refund(job.start)
         match kind:
             case "succeed":
@@ -413,6 +418,11 @@ class KeysMachine(RuleBasedStateMachine):
             case "release":
                 outcome = Released(claim, delay)
                 model.run_again(job, delay, is_released=True)
+            case "postpone":
+                outcome = Postponed(claim, task_path=row.task_path)
+                job.paused_until = job.claimed + math.ceil(model.now + paused_tasks.POSTPONE_SECONDS - job.claimed)
+                job.paused_until += 0.001
+                model.run_again(job, job.paused_until - model.now, is_released=True)
             case "expire":
                 outcome = Expired(claim)
                 model.leave(job, "cancelled", reason="expired")
@@ -631,6 +641,48 @@ class KeysMachine(RuleBasedStateMachine):
         changed = sum(self.model.move(job, *to) for job in jobs)
 
         assert self.rows(jobs).move(queue_name=to[0], priority=to[1])[:3] == (changed, 0, len(jobs) - changed)
+
+    @has("waiting", "dependent", "held")
+    @rule(number=picks, step=st.sampled_from([1, 2]))
+    def edit_waiting(self, number, step):
+        model, job = self.model, self.pick(number, "waiting", "dependent", "held")
+        self.versions += step
+        edited = replace(job, version=self.versions)
+
+        if (model.job_key(edited), model.lane(edited)) == (model.job_key(job), model.lane(job)):
+            job.version = edited.version
+            assert self.rows([job]).edit({"version": job.version})
+        else:
+            with pytest.raises(ValueError, match="would change"):
+                self.rows([job]).edit({"version": edited.version})
+
+    @has("waiting", "dependent", "held")
+    @rule(number=st.none() | picks, delay=st.sampled_from([0, 20, 50]))
+    def reschedule(self, number, delay):
+        jobs = self.one_or_all(number, "waiting", "dependent", "held")
+        moved = list(filter(self.model.may_reschedule, jobs))
+
+        if any(job.expires <= self.model.now + delay for job in moved):
+            with pytest.raises(ValueError, match="expires"):
+                self.rows(jobs).reschedule(delay)
+            return
+        assert self.rows(jobs).reschedule(delay)[:3] == (len(moved), 0, len(jobs) - len(moved))
+        for job in moved:
+            job.available = self.model.now + delay
+
+    @precondition(lambda self: self.model.now > self.task_paused_at + 4 * TICK)
+    @rule(number=picks)
+    def pause_or_resume_task(self, number):
+        self.task_paused_at = self.model.now
+        if not self.paused_tasks:
+            self.paused_tasks.add(name := self.names[number % len(self.names)])
+            paused_tasks.pause(self.connection, TASKS[name].module_path, "alice")
+            self.run_one("succeed", 0)
+            return
+        postponed = [job for job in self.model.having("waiting", "held") if job.paused_until == job.available]
+        advanced = sum(map(self.model.run_now, postponed))
+
+        assert paused_tasks.resume(self.connection, TASKS[self.paused_tasks.pop()].module_path) == (1, advanced)
 
     @has("failed")
     @rule(number=picks)

@@ -44,6 +44,7 @@ class Job:
     depends_on: list["Job"] = field(default_factory=list, repr=False)  # a deleted job keeps its last status
     policy: str | None = None  # its on_dependency_failure
     awaits: bool = False  # its dependencies haven't released it yet
+    paused_until: float | None = None  # the time that a pause of its task has given it
     has_open_effect: bool = False  # it can't expire until an operator answers
 
 
@@ -206,7 +207,7 @@ class Model:
         job.is_forced = job.is_first = job.is_head = job.was_head = job.is_postponed = False
 
     def start(self, job, lease):
-        job.claimed = self.now
+        job.claimed, job.paused_until = self.now, None
         job.status, job.lease, job.is_head, job.is_postponed = "running", self.now + lease, False, False
         job.attempts += 1
         job.claims += 1
@@ -322,6 +323,16 @@ class Model:
             return False
         job.available, job.is_postponed = earlier.available, earlier.is_postponed
         return True
+
+    def may_reschedule(self, job):
+        if job.awaits or self.lane(job) is None:
+            return True
+        if not self.is_ordered(job):
+            return not job.is_forced
+        has_joined = (
+            job.is_head or job.is_first or job.is_forced or (job.status != "held" and job.available <= self.now)
+        )
+        return not (has_joined or job.stops_order or self.tasks[job.name].delay)
 
     def move(self, job, queue, priority):
         """Return whether *job* has changed."""

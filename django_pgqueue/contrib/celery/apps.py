@@ -1,3 +1,6 @@
+from datetime import datetime
+from typing import Any
+
 from django.apps import AppConfig
 
 from django_pgqueue import Task
@@ -38,6 +41,12 @@ class CeleryConfig(AppConfig):
 
         celery_task = conf.loaded_app().tasks.get(name)
         return None if celery_task is None else runner.native_task(celery_task)
+
+    def expiry_of(self, metadata: dict[str, Any]) -> datetime | None:
+        from . import jobs, messages
+
+        # A job that has started before may have been requeued or copied, which removes the expiry.
+        return None if jobs.STARTED in metadata else messages.expiry_of(metadata.get(messages.ENVELOPE))
 
     def task_names(self) -> list[str]:
         from . import conf

@@ -206,6 +206,15 @@ def describe(value: Any, depth: int = 0) -> Any:
     return ascii(saferepr(value, MAX_REPR_CHARS))[1:-1][:MAX_REPR_CHARS]
 
 
+def expiry_of(envelope: Any) -> datetime | None:
+    """Return when the message with this stored *envelope* expires, if it is valid and does."""
+    try:
+        expires = maybe_iso8601(kombu_json.loads(envelope)["headers"]["expires"])
+    except (LookupError, TypeError, ValueError):
+        return None
+    return expires and maybe_make_aware(expires)
+
+
 def describe_result(value: Any) -> Any:
     """Like `describe`, but only name the type of a large *value*. The result backend has all of it."""
     description = describe(value)

@@ -151,8 +151,8 @@ RETURNING id
 """
 
 # available_at becomes the earliest time at which the job could have started. A job that had to wait for its group is
-# marked "express"; see `db.claim`. A row that has changed since it was read stays blocked: that change has requested
-# another check.
+# marked "express"; see `db.claim`. A row that has changed since it was read stays blocked, and its group is checked
+# again.
 ADMIT_SQL = """
 UPDATE django_pgqueue_job
    SET status = 'pending',

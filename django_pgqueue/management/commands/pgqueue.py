@@ -17,6 +17,7 @@ from ..subcommands import (
     enqueue,
     listing,
     paused_queues,
+    paused_tasks,
     prune,
     run,
     schedules,
@@ -40,6 +41,7 @@ SUBCOMMANDS = (
     schedules,
     effects,
     paused_queues,
+    paused_tasks,
     workers,
 )
 

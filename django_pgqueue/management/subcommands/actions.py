@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 from django.core.management.base import CommandError, CommandParser
 
 from django_pgqueue.core.parsing import parse_duration, parse_integer, parse_json
-from django_pgqueue.core.states import Status
+from django_pgqueue.core.states import WAITING, Status
 from django_pgqueue.db import actions
 from django_pgqueue.models import Job
 from django_pgqueue.models.calls import calls_by_id
@@ -36,6 +36,13 @@ JOB_ACTIONS = {
     ),
     "edit": JobAction(
         actions.REQUEUE.from_statuses, "change the arguments of failed and cancelled jobs and requeue them", "requeued"
+    ),
+    "edit-waiting": JobAction(WAITING, "change only the arguments of pending, blocked and held jobs", "edited"),
+    "reschedule": JobAction(
+        WAITING,
+        "change only the time of pending, blocked and held jobs",
+        "rescheduled",
+        "in another status, started anyway, or already in the line of an order key",
     ),
     "run-now": JobAction(
         actions.RUN_NOW.from_statuses,
@@ -81,6 +88,10 @@ def add_subcommands(subparsers: Any) -> None:
     _add_requeue_options(subparsers.choices["requeue"])
     _add_move_options(subparsers.choices["move"])
     _add_edit_options(subparsers.choices["edit"])
+    _add_edit_options(subparsers.choices["edit-waiting"])
+    subparsers.choices["reschedule"].add_argument(
+        "--to", required=True, metavar="TIME", help="a date and time, by default in TIME_ZONE, or a delay such as 2h"
+    )
     for name in ("requeue", "edit"):
         subparsers.choices[name].add_argument(
             "--keep-time", action="store_true", help="keep the time of cancelled jobs that are scheduled for later"
@@ -125,6 +136,8 @@ def change_jobs(name: str, command: Invocation) -> None:
             command.print(f"Job {original} is repeated as job {copy}.")
         if count := details.get("brought_forward"):
             command.print(_brought_forward_text(command, count))
+        if name == "edit" and changed.skipped:
+            command.note("To change a job that is still waiting, use edit-waiting.")
     if changed.changed < min(len(ids), command.options.get("limit") or len(ids)):
         raise SystemExit(1)
 
@@ -159,7 +172,11 @@ def _apply(name: str, command: Invocation, jobs: JobQuerySet[Job]) -> tuple[Chan
         case "requeue":
             return _requeue(command, jobs, partial(jobs.requeue, limit=options["limit"], spread=options["spread"]))
         case "edit":
-            return _requeue(command, jobs, partial(jobs.edit_and_requeue, **_edit_arguments(command, jobs)))
+            return _requeue(command, jobs, partial(jobs.edit_and_requeue, **_edit_arguments(name, command, jobs)))
+        case "edit-waiting":
+            return jobs.edit(**_edit_arguments(name, command, jobs), by=by), {}
+        case "reschedule":
+            return jobs.reschedule(options["to"], by=by), {}
         case "move":
             if options["to_queue"] is None and options["to_priority"] is None:
                 raise CommandError("Specify --to-queue or --to-priority.")
@@ -248,12 +265,12 @@ def _split_assignment(text: str) -> tuple[str, str]:
     return name.strip(), value
 
 
-def _edit_arguments(command: Invocation, jobs: JobQuerySet[Job]) -> dict[str, Any]:
-    """Return the options as arguments of ``edit_and_requeue()``. Raises ``ValueError`` for an unreadable value."""
+def _edit_arguments(subcommand: str, command: Invocation, jobs: JobQuerySet[Job]) -> dict[str, Any]:
+    """Return the options as the arguments of an edit. Raises ``ValueError`` for an unreadable value."""
     options = command.options
     if not options["assignments"] and options["call_args"] is None and options["call_kwargs"] is None:
         raise CommandError("Specify --set, --args or --kwargs.")
-    first = jobs.filter(status__in=actions.REQUEUE.from_statuses).order_by("pk").first()
+    first = jobs.filter(status__in=JOB_ACTIONS[subcommand].from_statuses).order_by("pk").first()
     current = (first and first.arguments) or {}
     changes = {name.removesuffix(":"): _value(name, text, current.get(name)) for name, text in options["assignments"]}
     return {"changes": changes, "args": options["call_args"], "kwargs": options["call_kwargs"]}

@@ -13,7 +13,7 @@ from django_pgqueue.core.annotations import in_current_time_zone, with_annotated
 from django_pgqueue.core.parsing import parse_choice, parse_duration, parse_integer, parse_json
 from django_pgqueue.core.serialization import check_call
 from django_pgqueue.exceptions import PgQueueError
-from django_pgqueue.models.task_paths import task_paths
+from django_pgqueue.models.task_paths import task_hint, task_paths
 
 from ..arguments import Merge, add_option, parsed_by
 from . import filters
@@ -103,4 +103,4 @@ def _find(name: str) -> Task:
     try:
         return registry.find(path)
     except registry.UnknownTask as error:
-        raise CommandError(f"{error}{filters.task_hint(name, task_paths())}") from error
+        raise CommandError(f"{error}{task_hint(name, task_paths())}") from error

@@ -14,7 +14,7 @@ from django.db.models import Q
 
 from django_pgqueue import registry
 from django_pgqueue.core.errors import storable_text
-from django_pgqueue.core.parsing import did_you_mean, nearest, parse_queue_names, parse_status
+from django_pgqueue.core.parsing import did_you_mean, parse_queue_names, parse_status
 from django_pgqueue.core.states import Status
 from django_pgqueue.db.scan import scan_queues
 from django_pgqueue.models import Job
@@ -22,7 +22,7 @@ from django_pgqueue.models.querysets import JobQuerySet
 from django_pgqueue.models.search import Search, with_last_error
 from django_pgqueue.models.slices import has_id
 from django_pgqueue.models.statuses import STATES, in_any, index_ranges
-from django_pgqueue.models.task_paths import task_paths
+from django_pgqueue.models.task_paths import task_hint, task_paths
 
 from ..arguments import as_list, parsed_by
 from .base import Invocation
@@ -148,10 +148,3 @@ def full_task_path(name: str, paths: Iterable[str]) -> str:
     if len(found) > 1:
         raise CommandError(f"Several tasks are called {name!r}. Specify one of: {', '.join(found)}.")
     return found[0] if found else name
-
-
-def task_hint(name: str, paths: Iterable[str]) -> str:
-    """Return a sentence that suggests a task. Only names are compared, because all paths of an app look alike."""
-    by_name = {registry.name_of(path): path for path in sorted(paths)}
-    match = nearest(registry.name_of(name), by_name)
-    return "" if match is None or by_name[match] == name else f" Did you mean {by_name[match]!r}?"

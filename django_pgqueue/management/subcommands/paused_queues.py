@@ -1,13 +1,17 @@
 """``pgqueue pause`` and ``pgqueue resume``."""
 
 import math
+from contextlib import suppress
 from typing import Any
 
-from django.core.management.base import CommandError
+from django.core.management.base import CommandError, CommandParser
 from django.db import connections
 
 from django_pgqueue.core.parsing import did_you_mean, parse_duration
+from django_pgqueue.core.text import manage_command
 from django_pgqueue.db import paused_queues
+from django_pgqueue.db.scan import waiting_queues
+from django_pgqueue.models.pauses import path_to_pause
 
 from ..arguments import add_option, check_queues, parsed_by
 from .base import Invocation, add_operator, add_subcommand
@@ -17,6 +21,14 @@ from .filters import queue_names
 def add_subcommands(subparsers: Any) -> None:
     parser = add_subcommand(subparsers, "pause", pause, "pause a queue; without a name, list paused queues")
     parser.add_argument("queue_name", nargs="?", metavar="QUEUE", help="a queue, or several separated by commas")
+    add_pause_options(parser)
+
+    parser = add_subcommand(subparsers, "resume", resume, "resume a paused queue")
+    parser.add_argument("queue_name", metavar="QUEUE", help="a queue, or several separated by commas")
+    add_resume_options(parser)
+
+
+def add_pause_options(parser: CommandParser) -> None:
     add_option(
         parser,
         "--for",
@@ -28,8 +40,8 @@ def add_subcommands(subparsers: Any) -> None:
     parser.add_argument("--note", metavar="TEXT", help="reason for the pause")
     add_operator(parser)
 
-    parser = add_subcommand(subparsers, "resume", resume, "resume a paused queue")
-    parser.add_argument("queue_name", metavar="QUEUE", help="a queue, or several separated by commas")
+
+def add_resume_options(parser: CommandParser) -> None:
     parser.add_argument("--everybody", action="store_true", help="also remove pauses created by other users")
     add_operator(parser)
 
@@ -37,6 +49,7 @@ def add_subcommands(subparsers: Any) -> None:
 def pause(command: Invocation) -> None:
     backend, options = command.backend, command.options
     names = [] if options["queue_name"] is None else queue_names(command, [options["queue_name"]])
+    _warn_about_tasks(command, names)
     check_queues(backend, names)
     for name in names:
         paused_queues.pause(
@@ -48,6 +61,16 @@ def pause(command: Invocation) -> None:
             options["seconds"],
         )
     _print_pauses(command)
+
+
+def _warn_about_tasks(command: Invocation, names: list[str]) -> None:
+    backend = command.backend
+    for name in names:
+        if name in backend.queues or name in waiting_queues(connections[backend.database]):
+            continue
+        with suppress(ValueError):
+            remedy = manage_command("pgqueue pause-task", path_to_pause(name, backend.database), backend=backend.alias)
+            command.note(f"Warning: {name!r} is a task, and this command pauses only queues. To stop it, run: {remedy}")
 
 
 def resume(command: Invocation) -> None:

@@ -15,7 +15,7 @@ from django_pgqueue.core.text import escape_line, manage_command
 from django_pgqueue.exceptions import NoStack
 from django_pgqueue.models import Job, dependencies
 from django_pgqueue.models.calls import Call, call_of, format_value, stored_json, with_json_text
-from django_pgqueue.monitoring.wait_reasons import deferred_call, queue_position, wait_reason
+from django_pgqueue.monitoring.wait_reasons import deferred_call, queue_position, task_pause, wait_reason
 
 from .base import Invocation, add_subcommand, job_id
 from .listing import progress_text, status_label
@@ -57,7 +57,7 @@ def show(command: Invocation) -> None:
     width = max(map(len, fields))
     for label, value in fields.items():
         command.print(f"{label:>{width}}  {value}")
-    messages = filter(None, (wait_reason(job), queue_position(job), deferred_call(job)))
+    messages = filter(None, (task_pause(job) or wait_reason(job), queue_position(job), deferred_call(job)))
     for lines in (
         *([call.scrub(str(message))] for message in messages),
         list(_dependency_lines(job)),

@@ -30,6 +30,7 @@ from django_pgqueue.core.outcomes import (
     FinalizeResult,
     Held,
     Outcome,
+    Postponed,
     Released,
     Retried,
     Snoozed,
@@ -195,7 +196,7 @@ class CompletionHandler:
         grouped: dict[tuple[str, str, type[Outcome]], list[FinishedAttempt]] = defaultdict(list)
         for outcome in outcomes:
             job = self.jobs.remove(outcome.claim)
-            if job is None or (attempted := job.attempted) is None:
+            if job is None or (attempted := job.attempted) is None or type(outcome) is Postponed:
                 continue
             grouped[job.row.queue_name, job.row.task_path, type(outcome)].append(attempted)
             if should_report_success or type(outcome) is not Succeeded:

@@ -19,6 +19,7 @@ from django_pgqueue.core import clock
 from django_pgqueue.core.conf import Options
 from django_pgqueue.core.outcomes import Claim
 from django_pgqueue.core.queues import worker_name_from_owner
+from django_pgqueue.db import paused_tasks
 from django_pgqueue.db.connection import Session
 from django_pgqueue.db.reconnect import log_rejected_burst
 from django_pgqueue.exceptions import ClaimLost, Interrupted, Interruption, TaskCancelled
@@ -56,6 +57,7 @@ logger = logging.getLogger("django_pgqueue")
 
 # A suspect child claims nothing for this long. By then it is told to retire, unless there is no room for another.
 SUPERVISOR_REPLY_SECONDS = 1.0
+PAUSED_TASKS_SECONDS = 0.05  # While a task is paused, a claim relies on a list of pauses that is at most this old.
 ALERT_SECONDS = 5.0  # The longest that the alerts about a crash delay the next child's first claim.
 INTERRUPT_GRACE_SECONDS = 2.0  # after the grace period, for interrupted tasks to exit and be finalized
 
@@ -94,6 +96,7 @@ class Child:
         self._stop_by = inf  # monotonic; the end of the grace period
         self._has_interrupted = False  # Whether the tasks that outlasted the grace period have been interrupted.
         self._is_suspect = False
+        self._read_paused_tasks_at = 0.0
         # The supervisor's vital of the same name, as last seen. It is zero unless the worker is drained.
         self._drain_requested_at = 0.0
         self._recycling = RecyclingPolicy(config) if config.max_jobs or config.max_memory else None
@@ -182,6 +185,8 @@ class Child:
             loop.release_unstarted()
         if self._slots.has_progress:
             self._progress.schedule()
+        if self._slots.paused_tasks and clock.now() >= self._read_paused_tasks_at + PAUSED_TASKS_SECONDS:
+            loop.call_at(0.0, self._refresh_paused_tasks)  # The jobs that have woken the loop may have been resumed.
         pause = loop.run_once()
         self._stats_sender.send_due()
         if loop.is_stopping:
@@ -258,10 +263,20 @@ class Child:
         self.loop.call_at(at, self._refresh_pauses)
 
     def _refresh_pauses(self) -> None:
-        """Read which queues are paused, and start no more of their jobs."""
+        """Read which queues and tasks are paused, and start no more of their jobs."""
         self.loop.claimer.circuit_breaker.report(self._session)
         if self.loop.claimer.set_pauses(self.loop.transaction.read_pauses(self._config.backend)):
             self.loop.release_unstarted()  # jobs from other queues will be claimed again
+        self._refresh_paused_tasks()
+
+    def _refresh_paused_tasks(self) -> None:
+        with self._session.single() as connection:
+            paths = frozenset(each.task_path for each in paused_tasks.pauses(connection, paused_tasks.MAY_OBEY))
+        self._read_paused_tasks_at = clock.now()
+        before, self._slots.paused_tasks = self._slots.paused_tasks, paths
+        self.loop.prefetch.limit(is_postponing=bool(paths))
+        if paths - before:
+            self.loop.release_unstarted()  # Prefetched jobs would count as running until a slot is free.
 
     def _on_suspect(self) -> None:
         """Ask for a replacement, because an interrupted task may have left a lock held."""
@@ -278,7 +293,10 @@ class Child:
         self.loop.status.send(protocol.SUSPECT)
 
     def _retire_if_due(self, policy: RecyclingPolicy) -> None:
-        if policy.is_due(self.loop.finished_count, self.loop.unfinished_count):
+        unfinished = self.loop.unfinished_count
+        if self._slots.paused_tasks:  # Otherwise a child would be replaced for jobs that it only postpones.
+            unfinished = max(unfinished - sum(self._slots.paused_path(job) is not None for job in self.loop.jobs), 0)
+        if policy.is_due(self.loop.finished_count, unfinished):
             self.loop.is_retiring = True
             # In burst mode the replacement must not start before this child exits. It could find no jobs and end the
             # burst while this child's last jobs are about to enqueue more.

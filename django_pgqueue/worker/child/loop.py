@@ -16,7 +16,7 @@ from math import inf
 import psycopg
 
 from django_pgqueue.core import clock
-from django_pgqueue.core.outcomes import ClaimedJob, Released
+from django_pgqueue.core.outcomes import ClaimedJob, Postponed, Released
 from django_pgqueue.worker.claiming.claimer import Claimer
 from django_pgqueue.worker.claiming.prefetch import Prefetch
 from django_pgqueue.worker.ipc.claim_table import ClaimTable
@@ -94,6 +94,8 @@ class ControlLoop:
     def _collect_finished(self) -> None:
         finished = self.jobs.collect_finished()
         self.finished_count += len(finished)
+        if self.slots.paused_tasks:  # Their jobs must not use up *max_jobs*.
+            self.finished_count -= sum(type(job.attempted.outcome) is Postponed for job in finished if job.attempted)
         self.prefetch.finished(len(finished), sum([job.attempted.seconds for job in finished if job.attempted]))
         self.completion.collect(finished)
 

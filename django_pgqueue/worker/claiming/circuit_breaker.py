@@ -17,7 +17,7 @@ import psycopg
 
 from django_pgqueue.core import clock
 from django_pgqueue.core.backoff import DoublingDelay
-from django_pgqueue.core.outcomes import UNAVAILABLE_SECONDS, Claim, ClaimedJob, Released
+from django_pgqueue.core.outcomes import UNAVAILABLE_SECONDS, Claim, ClaimedJob, Postponed, Released
 from django_pgqueue.db import paused_queues
 from django_pgqueue.db.base import Connection
 from django_pgqueue.db.claim import claim, due
@@ -51,13 +51,17 @@ class CircuitBreaker:
         self._config = config
         self._poll_at = poll_at
         self._unreported: dict[str, str | None] = {}  # queue -> reason for its outage, or None if it's over
+        self._unused_probes: set[str] = set()  # Queues that this child may probe again without waiting for a turn.
 
     def collect(self, job: InFlightJob) -> None:
         """Record whether the finished *job* begins, continues or ends an outage. Only errors and probes do."""
         assert job.attempted is not None
         outcome = job.attempted.outcome
         is_probe = self.probes.pop(job.claim, None) is not None
-        if isinstance(outcome, Released):  # other releases say nothing about an outage
+        if is_probe and isinstance(outcome, Postponed):  # Behind a paused backlog, the outage would never end.
+            self._unused_probes.add(job.row.queue_name)
+            self._poll_at(0.0)
+        elif isinstance(outcome, Released):  # other releases say nothing about an outage
             if isinstance(job.attempted.error, Unavailable):
                 self._record(job.row.queue_name, _without_secrets(outcome.reason, job.row))
                 if not is_probe:
@@ -84,6 +88,7 @@ class CircuitBreaker:
             pause.queue_name for pause in pauses if pause.is_outage and self._config.queues.serves(pause.queue_name)
         }
         self.probes = {probe: queue_name for probe, queue_name in self.probes.items() if queue_name in unavailable}
+        self._unused_probes &= unavailable
         self.to_probe = unavailable - {pause.queue_name for pause in pauses if not pause.is_outage}
         self._poll_at(clock.now() + min(self._config.poll, POLL_INTERVAL_SECONDS) if unavailable else inf)
 
@@ -96,7 +101,9 @@ class CircuitBreaker:
             due_ranges = sorted(due(ranges), key=attrgetter("first_available_at"))
             if not due_ranges and any(queue_range.due_in <= MAX_DELAY_SECONDS for queue_range in ranges):
                 continue  # a job released during the outage will be due again soon
-            if not paused_queues.take_probe(connection, self._config.backend, queue_name):
+            if queue_name in self._unused_probes:
+                self._unused_probes.remove(queue_name)
+            elif not paused_queues.take_probe(connection, self._config.backend, queue_name):
                 continue
             names.claiming()
             if jobs := claim(connection, due_ranges, names.current, 1, self._config.lease, excluded_ids):

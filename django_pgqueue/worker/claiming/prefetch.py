@@ -12,6 +12,8 @@ BUFFERED_SECONDS = 0.1
 LARGE_CLAIM = 1_000  # a claim this large is worthwhile even while the buffer is more than half full
 MAX_FILLED_SLOTS = 1_000  # per claim, so that its transaction stays short however many slots are free
 MAX_BUFFERED_CHARS = 16_000_000  # of arguments
+# Postponing the jobs of a paused task takes no time, but if the whole worker is lost, each claim costs an attempt.
+MAX_BUFFERED_WHILE_POSTPONING = 50
 WEIGHT = 0.05  # of the newest job in the moving averages
 
 
@@ -20,6 +22,7 @@ class Prefetch:
 
     def __init__(self, slots: int) -> None:
         self._slots = slots
+        self._max_buffered = MAX_BUFFERED
         self._average_seconds = BUFFERED_SECONDS  # per job; this initial value means no buffer
         self._average_chars = 0.0  # of a job's arguments
 
@@ -37,6 +40,9 @@ class Prefetch:
         # other threads, and the buffer would collapse whenever one of those came last.
         self._average_seconds += (1 - (1 - WEIGHT) ** jobs) * (seconds / jobs - self._average_seconds)
 
+    def limit(self, *, is_postponing: bool) -> None:
+        self._max_buffered = MAX_BUFFERED_WHILE_POSTPONING if is_postponing else MAX_BUFFERED
+
     def stalled(self) -> None:
         """Stop prefetching, because buffered jobs didn't get a slot in time."""
         self._average_seconds = max(self._average_seconds, BUFFERED_SECONDS)
@@ -48,7 +54,7 @@ class Prefetch:
         buffer = min(
             int(self._slots * BUFFERED_SECONDS / max(self._average_seconds, 1e-6)) - self._slots,
             int(MAX_BUFFERED_CHARS / max(self._average_chars, 1.0)),
-            MAX_BUFFERED,
+            self._max_buffered,
         )
         if buffer <= 0:
             return max(min(self._slots - unfinished, MAX_FILLED_SLOTS), 0)

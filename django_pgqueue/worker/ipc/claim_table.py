@@ -132,6 +132,10 @@ class ClaimTable:
         """Mark a claim as started, just before its task is called."""
         self._words[table_index] = _STARTED
 
+    def unstart(self, table_index: int) -> None:
+        """Mark a claim as buffered again, because its task won't be called."""
+        self._words[table_index] = _BUFFERED
+
     def set_deadline(self, table_index: int, deadline: float) -> None:
         """Record the timestamp by which a claim's task must finish."""
         self._timestamps[table_index + _DEADLINE] = deadline

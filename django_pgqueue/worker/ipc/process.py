@@ -229,7 +229,7 @@ class ChildProcess:
         self.is_retiring = self._send(Retire())
 
     def refresh_pauses(self) -> bool:
-        """Tell the child that a queue was paused or resumed. Return whether the command was sent."""
+        """Tell the child that a queue or task was paused or resumed. Return whether the command was sent."""
         return self._send(RefreshPauses())
 
     def send_task_finished(self, job_ids: list[int]) -> bool:

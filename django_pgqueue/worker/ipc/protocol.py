@@ -101,7 +101,7 @@ class ClaimsLost(NamedTuple):
 
 
 class RefreshPauses(NamedTuple):
-    """Reload the paused queues, and release their jobs that have not started yet."""
+    """Reload the paused queues and tasks, and release their jobs that have not started yet."""
 
 
 class SendTaskFinished(NamedTuple):

@@ -1,5 +1,5 @@
 """
-The maintenance routine that polls for paused queues and for a drain, and passes changes on to the children.
+The maintenance routine that polls for pauses and for a drain, and passes changes on to the children.
 
 A drain is an operator's request, stored in the worker's row, to claim no jobs until the worker is resumed. The
 supervisor's main thread copies it to each child's claim table, including that of a child that is about to start. The
@@ -11,8 +11,10 @@ import logging
 from collections.abc import Callable, Iterable
 from datetime import datetime
 
+import psycopg
+
 from django_pgqueue.core import clock
-from django_pgqueue.db import paused_queues, workers
+from django_pgqueue.db import paused_queues, paused_tasks, workers
 from django_pgqueue.db.connection import Session
 from django_pgqueue.worker.config import WorkerConfig
 from django_pgqueue.worker.ipc.process import ChildProcess
@@ -74,19 +76,27 @@ class PauseWatcher:
         self._children = children
         self._drain = drain
         self._pauses: list[paused_queues.QueuePause] = []
+        self._task_pauses: list[paused_tasks.PausedTask] = []
+        self._reads_paused_tasks = False
         self._unnotified: list[ChildProcess] = []  # children whose pipe was full
         self._is_acknowledged = True  # all children were notified, and the database records that
 
     def poll(self) -> float:
         """Notify the children if a pause has begun or ended. Return the seconds until the next poll."""
-        with self._session.single() as connection:
-            polled = workers.poll(connection, self._config.backend, self._name)
+        try:
+            polled, task_pauses = self._read()
+        except psycopg.ProgrammingError:
+            if not self._reads_paused_tasks:
+                raise
+            self._reads_paused_tasks = False  # Their table or its grant may have been removed.
+            polled, task_pauses = self._read()
         pauses, self.has_expiring_jobs = polled.pauses, polled.has_expiring_jobs
         if polled.has_row:  # otherwise the next report restores the row, with the drain
             self._drain.update(polled.drained_at)
-        if pauses != self._pauses:
+        if pauses != self._pauses or task_pauses != self._task_pauses:
             self._log_changes(pauses)
-            self._pauses = pauses
+            self._log_task_changes(task_pauses)
+            self._pauses, self._task_pauses = pauses, task_pauses
             self._unnotified = self._children()
             self._is_acknowledged = False
         live = self._children()
@@ -94,8 +104,28 @@ class PauseWatcher:
         if not self._is_acknowledged and not self._unnotified:
             with self._session.single() as connection:
                 paused_queues.acknowledge(connection, self._config.backend, self._name)
+            for pause in self._task_pauses:
+                with self._session.single() as connection:
+                    paused_tasks.acknowledge(connection, pause, self._name)
             self._is_acknowledged = True
         return POLL_INTERVAL_SECONDS
+
+    def _read(self) -> tuple[workers.Polled, list[paused_tasks.PausedTask]]:
+        with self._session.single() as connection:
+            polled = workers.poll(
+                connection, self._config.backend, self._name, reads_paused_tasks=self._reads_paused_tasks
+            )
+            if not polled.may_have_paused_tasks:
+                return polled, []
+            self._reads_paused_tasks = True
+            return polled, paused_tasks.pauses(connection, paused_tasks.MAY_OBEY)
+
+    def _log_task_changes(self, pauses: list[paused_tasks.PausedTask]) -> None:
+        for pause in pauses:
+            if pause not in self._task_pauses:
+                logger.info("The task %s.", pause)
+        for path in {pause.task_path for pause in self._task_pauses} - {pause.task_path for pause in pauses}:
+            logger.info("The task %r is no longer paused.", path)
 
     def _log_changes(self, pauses: list[paused_queues.QueuePause]) -> None:
         for pause in pauses:

@@ -43,7 +43,7 @@ from django_pgqueue.compat import Task
 from django_pgqueue.core import clock
 from django_pgqueue.core.backoff import Backoff
 from django_pgqueue.core.job_result import Progress
-from django_pgqueue.core.outcomes import ClaimedJob, ErrorRecord, Failed, Released, Succeeded
+from django_pgqueue.core.outcomes import ClaimedJob, ErrorRecord, Failed, Postponed, Released, Succeeded
 from django_pgqueue.core.task_options import options_of
 from django_pgqueue.exceptions import Interrupted, Interruption, TaskTimeout
 from django_pgqueue.execution import attempt, session_pool, soft_timeouts, startup
@@ -102,6 +102,7 @@ class Slots:
     on_progress: Callable[[], object] = lambda: None
     captured_log_lines: int = 0
     signal_state: SignalState | None = None
+    paused_tasks: frozenset[str] = frozenset()  # Their paths. The control loop replaces the set.
     has_progress: bool = False  # A task has reported progress since the control loop last cleared this.
     finished: deque[InFlightJob] = field(default_factory=deque)
     is_suspect: bool = False  # An interruption may have broken a shared lock or program, or a slot has failed.
@@ -293,7 +294,8 @@ class Slots:
             job.timeout_traceback = None
             if not job.has_timed_out:  # A timeout counts even if the child exits before it has written the outcome.
                 self.claim_table.set_deadline(job.table_index, 0.0)
-        self.claim_table.finish(job.table_index)
+        if type(attempted.outcome) is not Postponed:  # If the child dies, such a job must count as unstarted.
+            self.claim_table.finish(job.table_index)
         if job.was_interrupted:
             self.is_suspect = True
         job.attempted = attempted  # Set last: if the slot fails earlier, the job must count as unfinished.
@@ -318,6 +320,8 @@ class Slots:
 
     def _steps(self, job: InFlightJob, calls: SyncCalls | None = None) -> Steps:
         """Run one attempt of *job*, then give up its resources."""
+        if self.paused_tasks and (postponed := self.postponed(job)):
+            return postponed
         self.claim_table.start(job.table_index)
         if job.lost_reason is not None or job.is_withdrawn:
             return FinishedAttempt(job.row, Released(job.claim), None, None, 0.0)
@@ -349,6 +353,20 @@ class Slots:
                 yield Needs.TASK_THREAD
         resources.end(has_thread=calls is None or calls.has_thread, is_thread_clean=not job.was_interrupted)
         return attempted
+
+    def paused_path(self, job: InFlightJob) -> str | None:
+        """Return the path under which the task of *job* is paused: the stored one or, once known, the current one."""
+        path = job.row.task_path
+        if path not in self.paused_tasks and (task := registry.already_found(path)) is not None:
+            path = task.module_path
+        return path if path in self.paused_tasks else None
+
+    def postponed(self, job: InFlightJob) -> FinishedAttempt | None:
+        """Return the attempt of *job* if its task is paused."""
+        if (path := self.paused_path(job)) is None:
+            return None
+        self.claim_table.unstart(job.table_index)
+        return FinishedAttempt(job.row, Postponed(job.claim, task_path=path), None, None, 0.0)
 
     # ---- timeouts
 
@@ -474,6 +492,9 @@ class _SlotExecutor(attempt.Executor):
 
     def captured_log(self) -> str:
         return "" if self._log is None else self._log.text()
+
+    def postponed(self) -> FinishedAttempt | None:
+        return self._slots.postponed(self._job)
 
     def is_outdated(self, task: Task) -> bool:
         return self._slots.is_outdated(self._job.row, task)

@@ -1,0 +1,49 @@
+"""Read the dates and times that an operator enters."""
+
+import re
+from contextlib import suppress
+from datetime import UTC, date, datetime
+
+from django.utils import dateparse, timezone
+from django.utils.translation import gettext
+
+from .conf import MAX_DATETIME
+from .parsing import Duration, parse_duration
+
+MIN_YEAR = 1000
+
+_TIME_OF_DAY = re.compile(r"\d+(:\d+)+")
+
+
+def check_year(day: date) -> None:
+    """Raise ``ValueError`` for a year such as 0026, which is what a browser submits if the user types two digits."""
+    if day.year < MIN_YEAR:
+        raise ValueError(gettext("Enter the year with four digits."))
+
+
+def parse_when(value: datetime | Duration) -> datetime | float:
+    """
+    Return an aware datetime, or the seconds of a delay. Raise ``ValueError`` if *value* is neither.
+
+    A time without an offset is in the current time zone, as in Django's forms.
+    """
+    if isinstance(value, str) and "-" in value:  # Digits alone are seconds, although they could be an ISO date.
+        with suppress(ValueError):
+            value = dateparse.parse_datetime(value.strip()) or value
+    if isinstance(value, datetime):
+        return _aware(value)
+    if not (isinstance(value, str) and _TIME_OF_DAY.fullmatch(value.strip())):  # It would be misread as a delay.
+        with suppress(ValueError):
+            return parse_duration(value)
+    text = gettext("Enter a date and time such as 2030-05-17 09:30, or a delay such as 2h, not %(value)s.")
+    raise ValueError(text % {"value": f"{value!r:.80}"})
+
+
+def _aware(time: datetime) -> datetime:
+    check_year(time)
+    if timezone.is_naive(time):
+        time = time.replace(tzinfo=timezone.get_current_timezone())
+        if time.replace(fold=0).utcoffset() != time.replace(fold=1).utcoffset():
+            text = gettext("The clocks change at this time in %(zone)s. Add an offset, such as +01:00.")
+            raise ValueError(text % {"zone": timezone.get_current_timezone_name()})
+    return min(time, MAX_DATETIME).astimezone(UTC)

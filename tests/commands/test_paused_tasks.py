@@ -1,0 +1,122 @@
+"""Naming the task to pause, and seeing the pause everywhere."""
+
+import pytest
+from django.core.management import CommandError
+from django.db import connection
+
+from django_pgqueue.db import paused_tasks
+from django_pgqueue.management.subcommands import paused_tasks as subcommand
+from django_pgqueue.models import Job, TaskPause, Worker
+from django_pgqueue.monitoring.prometheus import StatsCollector
+from tests.support.admin_pages import LIST, OVERVIEW, make_job, messages_of, page_of, text_of
+from tests.support.app.paused_tasks import harmful
+from tests.support.helpers import backend, enqueue, here
+from tests.support.monitoring import append, problems, register_fake_worker
+from tests.support.roles import worker_role as worker_role
+from tests.support.rows import ago
+
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("in_english")]
+
+PATH = harmful.module_path
+FORMER = PATH.replace("harmful", "former_name")
+
+
+def paused_paths():
+    return [pause.task_path for pause in paused_tasks.pauses(connection)]
+
+
+@pytest.mark.parametrize("name", [PATH, FORMER, "harmful", " harmful "])
+def test_a_task_is_named_by_its_path_its_name_or_a_former_path(pgqueue, name):
+    assert "0 of its jobs are still running" in pgqueue("pause-task", name, "--for", "2h")
+    assert paused_paths() == [PATH]
+
+    assert "No task is paused." in pgqueue("resume-task", name)
+
+
+@pytest.mark.parametrize("subcommand", ["pause-task", "resume-task"])
+def test_a_misspelt_name_gets_a_suggestion(pgqueue, subcommand):
+    with pytest.raises(CommandError, match=f"Unknown task 'harmfull'. Did you mean '{PATH}'"):
+        pgqueue(subcommand, "harmfull")
+
+
+def test_a_task_that_only_workers_have_can_be_paused_and_a_removed_one_resumed(pgqueue):
+    enqueue(task_path="elsewhere.tasks.convert")
+    pgqueue("pause-task", "elsewhere.tasks.convert")
+    Job.objects.all().delete()
+
+    pgqueue("resume-task", "convert")
+
+    assert paused_paths() == []
+
+
+@pytest.mark.parametrize("name", ["harmful", "former_name"])
+def test_a_pause_from_before_a_rename_is_resumed_by_either_name(pgqueue, name):
+    paused_tasks.pause(connection, FORMER, "alice")
+
+    with pytest.raises(CommandError, match=r"paused by alice.*--everybody"):
+        pgqueue("resume-task", name, "--by", "bob")
+    pgqueue("resume-task", name, "--everybody")
+
+    assert paused_paths() == []
+
+
+def test_a_worker_that_does_not_acknowledge_is_named(pgqueue, monkeypatch):
+    monkeypatch.setattr(subcommand, "ACKNOWLEDGE_SECONDS", 0)
+    for name in ("old", "current", "cron", "old cron"):
+        register_fake_worker(name)
+    Worker.objects.filter(name__contains="cron").update(run_interval=300, stopped_at=ago(1))
+    Worker.objects.filter(name__contains="old").update(release=7)
+    pgqueue("pause-task", "harmful")
+    paused_tasks.acknowledge(connection, paused_tasks.pauses(connection)[0], "current")
+
+    assert "may still start it: old, old cron." in pgqueue("pause-task")
+    assert problems("ignored_pause") == []
+    TaskPause.objects.update(paused_at=ago(60))
+    Worker.objects.update(started_at=ago(60))
+    assert "has not been acknowledged by" in pgqueue("doctor", code=1)
+
+
+def test_pausing_a_queue_with_the_name_of_a_task_names_the_other_command(pgqueue, settings):
+    settings.TASKS = {"default": backend()}
+
+    pgqueue("pause", "reports")
+    assert pgqueue.errors == ""
+    pgqueue("pause", "harmful")
+    assert f"pgqueue pause-task {PATH}" in pgqueue.errors
+
+
+def test_a_pause_appears_everywhere_but_not_as_a_queue(pgqueue, admin):
+    job = make_job(task_path=FORMER)
+    append(task_path=PATH, done=1)
+
+    admin.post(f"{LIST}tasks/pause/", {"task": "harmful", "duration": "2h", "note": "<b>{prices}"})
+
+    for page in (OVERVIEW, LIST, f"{LIST}tasks/", page_of(job)):
+        assert "(&lt;b&gt;{prices}). The pause ends on" in text_of(admin.get(page)), page
+    assert f"resume-task {PATH}" in pgqueue("doctor", code=None)
+    assert "Waiting for its task to be resumed." in pgqueue("show", job.pk)
+    samples = [sample for metric in StatsCollector().collect() if "paused" in metric.name for sample in metric.samples]
+    assert [sample[:3] for sample in samples if sample.value] == [
+        ("pgqueue_task_paused", {"task": PATH}, 1),
+    ]
+    assert pgqueue("pause") == "No queue is paused.\n"
+
+
+@pytest.mark.parametrize("data", [{"task": "harmfull"}, {"task": "harmful", "duration": "soon"}, {"task": "\0"}])
+def test_the_admin_refuses_bad_input(admin, data):
+    assert admin.post(f"{LIST}tasks/pause/", data).context["form"].errors
+    assert paused_paths() == []
+
+
+def test_the_grants_of_earlier_releases_suffice_for_everything_else(pgqueue, admin, worker_role):
+    job = make_job()
+    here(f"REVOKE ALL ON django_pgqueue_taskpause FROM {worker_role.name}; SET ROLE {worker_role.name}")
+    try:
+        assert {admin.get(page).status_code for page in (OVERVIEW, LIST, f"{LIST}tasks/", page_of(job))} == {200}
+        assert list(StatsCollector().collect())
+        assert "cannot see paused tasks" in pgqueue("doctor", code=None)
+        assert "grant access" in messages_of(admin.get(f"{LIST}tasks/pause/", follow=True))[0][1]
+        with pytest.raises(CommandError, match="django_pgqueue_taskpause"):
+            pgqueue("pause-task")
+    finally:
+        here("RESET ROLE")

@@ -1,0 +1,44 @@
+"""Pausing, editing and rescheduling apply to Celery tasks too."""
+
+import pytest
+from django.core.management import call_command
+
+from django_pgqueue.models import Job, querysets
+from django_pgqueue.testing import run_jobs
+from tests.support.helpers import claim_one
+
+from .project import tasks
+
+
+@pytest.mark.django_db(transaction=True)
+def test_a_task_is_paused_by_its_celery_name(start_celery_worker):
+    result = tasks.add.delay(1, 2)
+
+    call_command("pgqueue", "pause-task", tasks.add.name)
+    assert start_celery_worker("--burst").wait() == 0
+    assert (result.state, Job.objects.get().attempts) == ("PENDING", 0)
+
+    call_command("pgqueue", "resume-task", tasks.add.name)
+    assert start_celery_worker("--burst").wait() == 0
+    assert result.result == 3
+
+
+@pytest.mark.django_db
+def test_a_waiting_call_is_corrected_within_its_expiry():
+    tasks.add.apply_async([1, 2], countdown=600, expires=3_600)
+
+    with pytest.raises(ValueError, match="expires at"):
+        Job.objects.reschedule("2h")
+    Job.objects.edit(args=[40, 2])
+    Job.objects.reschedule(0)
+
+    assert [result.return_value for result in run_jobs()] == [42]
+
+
+@pytest.mark.django_db
+def test_purge_spares_a_task_that_has_just_started(app, monkeypatch):
+    tasks.add.delay(1, 2)
+    monkeypatch.setattr(querysets, "_may_write", lambda using: bool(claim_one()))
+
+    assert app.control.purge() == 0
+    assert Job.objects.get().status == "running"
