@@ -7,6 +7,10 @@ is the supervisor, whose work depends on the time rather than on the jobs.
 
 A worker sizes its batches by the clock, and Valgrind slows it down many times. `project.counting` therefore fixes them
 at the size that they have at full speed. With --keep, `cg_annotate` can read the counts in the data directory.
+
+Fixed batches hide the control loop's transactions, which grow in number when the processes compete for the CPU. The
+`natural` variants therefore run ORM tasks without Valgrind, and count the round trips of the whole worker and its
+commits that write. The task's own are two round trips and one commit.
 """
 
 import re
@@ -14,14 +18,17 @@ import shlex
 import shutil
 import sys
 from functools import partial
+from itertools import product
 from typing import Any, NamedTuple
 
 from .bench import BenchmarkError, Case, Measurements, Options, Stage
+from .delay import delayed
 from .drain import QUICK
-from .orm import LOOP
+from .orm import LOOP, QUICK_JOBS_PER_SLOT
 from .processes import running
-from .systems import System, Variant
+from .systems import System, Variant, bridge_of
 
+NEXT_TRANSACTION_SQL = "SELECT pg_snapshot_xmax(pg_current_snapshot())::text::bigint"  # Only writes take an ID.
 SHORT_SHARE = 5  # The shorter run has this fraction of the jobs, which is enough to warm up.
 
 
@@ -40,10 +47,11 @@ WORKLOADS = {
     "orm": Workload("orm", 1, 1_500, 0.001),
     "bridge": Workload("orm", 1, 1_000, 0.002, is_celery=True),
 }
+LAYOUTS = {"1": (1, 1), "processes": (4, 1), "threads": (1, 4)}  # Processes, and slots in each.
 
 
 def cases(options: Options) -> list[Case]:
-    if shutil.which("valgrind") is None:
+    if shutil.which("valgrind") is None and any(map(options.wants, WORKLOADS)):
         raise SystemExit("This benchmark needs Valgrind: apt-get install valgrind")
     found = {}
     for name, workload in WORKLOADS.items():
@@ -53,11 +61,16 @@ def cases(options: Options) -> list[Case]:
             found.setdefault((LOOP, workload.shape), partial(_per_job, loop, jobs))
             for system in options.ours:
                 found[system.name, name] = partial(_per_job, partial(_count_worker, system, workload), jobs)
+    for system, kind, (name, (processes, slots)) in product(options.ours, ("orm", "bridge"), LAYOUTS.items()):
+        if options.wants(variant := f"natural-{kind}-{name}"):
+            runner = system if kind == "orm" else bridge_of(system)
+            jobs = options.jobs or QUICK_JOBS_PER_SLOT * processes * slots
+            found[system.name, variant] = partial(_count_naturally, runner, processes, slots, jobs)
     return [Case(system, variant, run) for (system, variant), run in found.items()]
 
 
 def add_overhead(results: list[dict[str, Any]]) -> None:
-    found = [result for result in results if "error" not in result]
+    found = [result for result in results if "instructions" in result]
     loops = {result["variant"]: result["instructions"] for result in found if result["system"] == LOOP}
     for result in found:
         if result["system"] != LOOP and (loop := loops.get(WORKLOADS[result["variant"]].shape)):
@@ -90,6 +103,23 @@ def _count_worker(system: System, workload: Workload, jobs: int) -> int:
     counter.run(sys.executable, "-m", "django", "runworker", "--burst", "--concurrency", workload.slots)
     stage.check(jobs)
     return counter.total()
+
+
+def _count_naturally(system: System, processes: int, slots: int, jobs: int) -> Measurements:
+    options = {"flags": ["--concurrency", str(slots)], "conn_max_age": 0, "logging": "default"}
+    with delayed(system.databases, 0.0) as (databases, trips):
+        stage = Stage(system, Variant(processes, options, "orm"), through=databases)
+        stage.drive("bulk", jobs)
+        stage.analyze_and_checkpoint()
+        first_id = system.databases.value("postgres", NEXT_TRANSACTION_SQL)
+        with stage.workers() as workers:
+            stage.wait_for(jobs, workers, pause=0.05)
+            stage.wait_until_finished()
+        commits = system.databases.value("postgres", NEXT_TRANSACTION_SQL) - first_id
+    stage.check(jobs)
+    first, *_, last = sorted(timestamp for _, timestamp in stage.records.read())
+    round_trips = sum(first < trip <= last for trip in trips)
+    return {"round_trips_per_job": round_trips / (jobs - 1), "commits_per_job": commits / jobs, "jobs": jobs}
 
 
 class Counter:

@@ -13,6 +13,7 @@ Result = dict[str, Any]
 
 # Column headings, in order. Other measurements are omitted from the tables.
 COLUMNS = {
+    "commits_per_job": "commits/job",
     "instructions": "instructions/job",
     "overhead": "beyond the plain loop",
     "page_ms": "ms",

@@ -12,7 +12,6 @@ from django_pgqueue.signals import worker_process_started
 from django_pgqueue.worker.child import in_flight, loop
 from django_pgqueue.worker.claiming.prefetch import Prefetch
 
-assert loop.__file__.startswith(os.environ["PYTHONPATH"].split(os.pathsep)[0]), "This is not the chosen revision."
 sys.executable = os.environ["BENCH_CHILD_PYTHON"]
 # The supervisor compiles these modules, or only the first of the two counted children would.
 import_module("django_pgqueue.worker.child.main")

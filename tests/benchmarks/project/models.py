@@ -12,5 +12,10 @@ class Counter(models.Model):
         return f"{self.pk}: {self.count}"
 
 
+if package := os.environ.get("BENCH_PACKAGE"):
+    import django_pgqueue
+
+    assert django_pgqueue.__file__.startswith(package), "This is not the chosen revision."
+
 if "BENCH_CHILD_PYTHON" in os.environ:
     from . import counting  # noqa: F401
