@@ -119,7 +119,7 @@ SELECT GREATEST(%(starts_at)s::float8 + paused_seconds - %(paused_seconds)s::flo
 
 
 def postponed(run: Run, name: str, turn: Turn | None = None) -> float:
-    """Return how many more seconds a pause delays the reserved *turn*. Without one, return what is left of it."""
+    """Return how many more seconds a pause delays *turn*. Without a turn, return what is left of the pause."""
     parameters = {"name": name, "starts_at": turn and turn.starts_at, "paused_seconds": turn and turn.paused_seconds}
     rows = run(POSTPONED_SQL, parameters)
     return max(rows[0][0], 0.0) if rows else 0.0

@@ -70,7 +70,12 @@ def close(wrapper: BaseDatabaseWrapper) -> None:
 
 @cache
 def patch_atomic_exit() -> None:
-    """Django ends a block on the calling thread's connection, even if the block was entered on another."""
+    """
+    Keep a leftover generator from ending another thread's atomic block, and finish a commit that was interrupted.
+
+    Django ends a block on the calling thread's connection, even if the block was entered on another.
+    `worker.slots.interruption` matches the names of this function and of ``exit_block`` as a string.
+    """
     original: Callable[..., None] = transaction.Atomic.__exit__
 
     @wraps(original)

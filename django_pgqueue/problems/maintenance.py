@@ -18,7 +18,8 @@ from .problem import Problem, Severity, jobs_page, names, quoted
 from .scope import Scope, interval_of
 from .workers import WORKERS_PAGE
 
-PRUNING_SECONDS = 3_600.0  # a pruner that finds little to delete pauses for up to 45 minutes
+# How late pruning may be: a pruner that finds little to delete pauses for up to 45 minutes.
+PRUNING_SECONDS = 3_600.0
 SEARCHED_JOBS = 20_000
 
 

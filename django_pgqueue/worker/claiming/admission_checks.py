@@ -24,7 +24,7 @@ from .cursors import DatabaseClock
 CURSOR_INTERVAL_JOBS = 200  # a group's cursor advances each time this child has admitted this many of its jobs
 MAX_TRACKED_GROUPS = 1_000
 MAX_ERROR_BACKOFF_SECONDS = 5.0
-ISOLATE_ERRORS_SECONDS = 60.0  # after the database has refused to write a row
+ISOLATE_ERRORS_SECONDS = 60.0  # How long errors are isolated after the database has refused to write a row.
 
 # The index of checks keeps dead entries while vacuum is held back, so the search for checks starts at a cursor: where
 # the last batch stopped if there is a backlog, otherwise OVERLAP_SECONDS before the last search. A check that commits

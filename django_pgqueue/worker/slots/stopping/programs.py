@@ -55,7 +55,8 @@ class Programs:
         self._on_end = on_end
         self._lock = threading.Lock()
         self._kill_at: dict[Process, float] = {}  # Infinite until it has been sent SIGTERM.
-        self._noted: dict[Process, set[Process]] = {}  # Each with its descendants.
+        # The programs that `note_started_by` found, and their descendants.
+        self._noted: dict[Process, set[Process]] = {}
         self._inputs = ExitStack()  # The pipes that `_terminate` keeps open.
         self._close_inputs_at = inf
 
