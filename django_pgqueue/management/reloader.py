@@ -98,21 +98,26 @@ class Reloader:
 class Watcher(autoreload.StatReloader):
     """Watches the imported modules, the project's other Python files, and its templates and translations."""
 
-    SLEEP_TIME = 0  # the caller waits
-
     def __init__(self) -> None:
         super().__init__()
         if apps.ready:
             autoreload.autoreload_started.send(sender=self)  # receivers add directories
         self._changed: Path | None = None
         self._sources: set[Path] = set()
-        self._ticks = self.tick()
-        next(self._ticks)
+        self._states: dict[Path, tuple[int, int]] = {}
+        self.changed_file()
 
     def changed_file(self) -> Path | None:
         """Return one of the files that have changed since the last call, or ``None``."""
         self._changed = None
-        next(self._ticks)
+        # Django looks only for a later time, but a coarse clock gives the same, and a restored backup an earlier one.
+        for path in set(self.watched_files()):
+            with suppress(OSError):
+                status = path.stat()
+                state = status.st_mtime_ns, status.st_size
+                if self._states.setdefault(path, state) != state:
+                    self._states[path] = state
+                    self.notify_file_changed(path)
         return self._changed
 
     def report_change(self) -> bool:
@@ -193,11 +198,12 @@ def survive_setup_errors() -> None:
     print_exception = sys.excepthook
 
     def retry(kind: type[BaseException], error: BaseException, traceback: TracebackType | None) -> None:
-        print_exception(kind, error, traceback)
         if apps.ready or not isinstance(error, Exception):
+            print_exception(kind, error, traceback)
             return
         with suppress(KeyboardInterrupt):
-            watcher = Watcher()
+            watcher = Watcher()  # before the developer sees the error and corrects it
+            print_exception(kind, error, traceback)
             _report("The project could not be loaded. Waiting for a code change.")
             while not watcher.report_change():
                 time.sleep(CHECK_SECONDS)

@@ -6,10 +6,12 @@ import signal
 import subprocess
 import sys
 import time
+from types import SimpleNamespace
 
 import pytest
 from django.db import connection
 
+from django_pgqueue.management import reloader
 from django_pgqueue.management.reloader import Watcher
 from tests.settings import database_url
 from tests.support.documents import ROOT
@@ -180,3 +182,24 @@ def test_watcher_sees_source_files_and_templates_only(tmp_path, monkeypatch, set
         return watcher.changed_file() is not None
 
     assert list(filter(is_noticed, [*ignored, *watched])) == watched
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("seconds_later", [1, 0, -60])
+def test_a_change_at_the_moment_of_the_waiting_message_is_noticed(tmp_path, monkeypatch, seconds_later):
+    write(module := tmp_path / "models.py", BROKEN)
+    saved_at = module.stat().st_mtime_ns + seconds_later * 10**9
+    codes = [0, 1]
+
+    def save_when_waiting(text):
+        if "Waiting for a code change" in text:
+            module.write_text("")
+            os.utime(module, ns=(saved_at, saved_at))
+
+    monkeypatch.setattr(reloader, "_project_directories", lambda: {tmp_path})
+    monkeypatch.setattr(reloader, "_report", save_when_waiting)
+    monkeypatch.setattr(reloader, "STOP_SIGNALS", ())
+    monkeypatch.setattr(reloader, "time", SimpleNamespace(sleep=lambda seconds: pytest.fail("It was missed.")))
+    monkeypatch.setattr(reloader.Reloader, "_run_worker", lambda self, watcher: codes.pop())
+
+    assert (reloader.Reloader().run(), codes) == (0, [])
