@@ -29,7 +29,9 @@ groups:
           description: "manage.py pgqueue_health shows the cause. The queue resumes automatically."
 
       - alert: JobsWaitTooLong
-        expr: pgqueue_oldest_due_job_age_seconds > 300 and on (instance, job, queue) pgqueue_paused == 0
+        expr: >
+          pgqueue_oldest_due_job_age_seconds > 300
+            unless on (instance, job, queue) (pgqueue_paused == 1 or pgqueue_outage == 1)
         for: 2m
         labels:
           severity: warning

@@ -67,6 +67,10 @@ def run_snippet(block, names):
     exec(compile(block.text, block.place, "exec"), names)
 
 
+def days_until(time):
+    return round((time - timezone.now()) / timedelta(days=1))
+
+
 ORDER_MODEL = """
 from django.db import models
 
@@ -176,11 +180,13 @@ class TestUniqueJobs:
         assert [shop.tasks.subscribe.enqueue(email).created for email in emails] == [True, False, True]
 
     def test_a_reminder_is_found_by_its_key(self, shop):
-        shop.reminders.remind.using(run_after="2d").enqueue_many([[7], [70]])
+        [block] = [each for each in snippets(self.document) if "reminder_for(7)" in each.text]
+        shop.reminders.remind.using(run_after="2d").enqueue(70)
 
-        shop.reminders.reminder_for(7).cancel()
+        run_snippet(block, {**vars(shop.reminders)})
 
-        assert Job.objects.get(status="cancelled").args == [7]
+        jobs = [(job.args, job.status, days_until(job.available_at)) for job in Job.objects.order_by("pk")]
+        assert jobs == [([70], "pending", 2), ([7], "cancelled", 3)]
 
 
 class TestSecurity:
@@ -268,6 +274,7 @@ class TestRetries:
 
 class TestFixingJobs:
     document = "howto/fix-jobs.md"
+    given = (("receipts", "from django_pgqueue import task\n\n@task\ndef send_receipt(order_id): ..."),)
 
     @pytest.fixture(autouse=True)
     def _forget_schedules(self):
@@ -287,6 +294,17 @@ class TestFixingJobs:
 
         assert first.return_value == 1
         assert {job.pk for job in jobs} == {recent, needed, cancelled}
+
+    def test_a_held_job_gets_other_arguments_and_another_time(self, shop):
+        [block] = [each for each in snippets(self.document) if "job.edit(" in each.text]
+        job = Job.objects.get(pk=shop.receipts.send_receipt.enqueue(123).id)
+        job.hold()
+
+        run_snippet(block, {"job": job})
+
+        job.refresh_from_db()
+        assert (job.status, job.args) == ("held", [124])
+        assert job.available_at >= job.created_at + timedelta(hours=2)
 
     def test_a_batch_is_counted_and_cancelled_by_its_tag(self, capsys):
         [block] = [each for each in snippets(self.document) if "metadata__batch" in each.text]

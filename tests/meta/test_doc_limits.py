@@ -7,7 +7,7 @@ from django_pgqueue.admin import groups
 from django_pgqueue.admin import jobs as admin_jobs
 from django_pgqueue.admin.effects import MAX_ANSWERED
 from django_pgqueue.core import backoff, conf, context, errors, history, keys, outcomes, serialization, task_options
-from django_pgqueue.db import base, claim, connection, consumed_messages, finalize, reconnect
+from django_pgqueue.db import base, claim, connection, consumed_messages, finalize, paused_tasks, reconnect
 from django_pgqueue.db import effects as recorded_effects
 from django_pgqueue.db.dependencies import enqueue as dependencies
 from django_pgqueue.db.dependencies import reports
@@ -19,6 +19,7 @@ from django_pgqueue.migrations import _locking
 from django_pgqueue.models import calls, search, slices
 from django_pgqueue.worker import quarantine
 from django_pgqueue.worker.child import imports, in_flight, lifecycle
+from django_pgqueue.worker.claiming import prefetch
 from django_pgqueue.worker.ipc import fork_server
 from django_pgqueue.worker.maintenance import pause_watcher
 from django_pgqueue.worker.slots import job, monitor
@@ -60,6 +61,7 @@ JOBS = {
     "Interval between writes of progress": [progress.INTERVAL_SECONDS],
     "Entries in a job's history": [history.MAX_HISTORY_ENTRIES],
     "Attempts refunded for shutdowns or database faults": [finalize.MAX_REFUNDS],
+    "Jobs that a child prefetches while any task is paused": [prefetch.MAX_BUFFERED_WHILE_POSTPONING],
     "Wait for a database connection": [connection_limit.WAIT_SECONDS],
     "Snoozes before the job fails": [outcomes.MAX_SNOOZES],
     "Retry delay": [backoff.MAX_DELAY_SECONDS / 86_400],
@@ -68,6 +70,7 @@ CLAIMS = {
     "Lease": [LEASE_SECONDS],
     "Heartbeat interval": [LEASE_SECONDS / 3],
     "Release of a prefetched job that has no slot": [in_flight.STALE_SECONDS],
+    "Postponement of a paused task's job": [paused_tasks.POSTPONE_SECONDS],
     "Retry of an unknown task": [
         backoff.UNKNOWN_TASK_DELAY_SECONDS,
         backoff.MAX_UNKNOWN_TASK_DELAY_SECONDS,

@@ -9,6 +9,7 @@ import socket
 import subprocess
 from contextlib import suppress
 from urllib.error import HTTPError
+from urllib.parse import quote
 from urllib.request import urlopen
 
 import pytest
@@ -19,7 +20,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from django_pgqueue import views
 from django_pgqueue.core import counters
-from django_pgqueue.db import statistics
+from django_pgqueue.db import paused_queues, statistics
 from django_pgqueue.models import Job
 from django_pgqueue.monitoring import prometheus as exporter
 from tests.support.app.tasks import refuse_order
@@ -31,6 +32,7 @@ from tests.support.schedules import make_schedule
 TOKEN = "a long secret"
 ALERTS = ROOT / "docs" / "monitoring" / "alerts.yml"
 DASHBOARD = ROOT / "docs" / "monitoring" / "grafana.json"
+GUIDE = ROOT / "docs" / "operations" / "monitoring.md"
 
 urlpatterns = [path("metrics/", views.metrics, {"token": TOKEN}), path("for-staff/", views.metrics)]
 
@@ -270,6 +272,48 @@ def test_prometheus_scrapes_site_and_fires_dead_letter_alert(prometheus, start_w
     failed = "query?query=pgqueue_attempts_total%7Boutcome%3D%22failed%22%7D"
     [attempts] = wait_until(lambda: prometheus(failed)["result"], "the counter")
     assert attempts["value"][1] == "1"
+
+
+def autoscaling_query():
+    return re.search(r"query: >(.*?)threshold:", GUIDE.read_text(), re.DOTALL)[1]
+
+
+@pytest.mark.prometheus
+@pytest.mark.django_db(transaction=True)
+def test_autoscaling_query_drops_to_zero_when_the_queue_is_paused(prometheus):
+    def age():
+        [result] = prometheus(f"query?query={quote(autoscaling_query())}")["result"]
+        return float(result["value"][1])
+
+    enqueue_jobs(1, queue_name="email")
+    wait_until(lambda: age() > 0, "a waiting job")
+
+    paused_queues.pause(connection, "default", "email", "alice")
+
+    wait_until(lambda: age() == 0, "the pause")
+
+
+@pytest.mark.prometheus
+@pytest.mark.parametrize(
+    ("queue", "paused", "outage", "age", "alerts"),
+    [("email", 0, 0, 900, 1), ("email", 1, 0, 0, 0), ("email", 0, 1, 0, 0), ("sms", 0, 0, 0, 1)],
+)
+def test_more_workers_are_requested_only_if_they_would_help(tmp_path, queue, paused, outage, age, alerts):
+    gauges = {"oldest_due_job_age_seconds": 900, "paused": paused, "outage": outage}
+    expected = {autoscaling_query(): age, 'count(ALERTS{alertname="JobsWaitTooLong"}) or vector(0)': alerts}
+    test = {
+        "interval": "1m",
+        "input_series": [
+            {"series": f'pgqueue_{name}{{queue="{queue}"}}', "values": f"{value}+0x5"} for name, value in gauges.items()
+        ],
+        "promql_expr_test": [
+            {"expr": query, "eval_time": "5m", "exp_samples": [{"labels": "{}", "value": value}]}
+            for query, value in expected.items()
+        ],
+    }
+    (tmp_path / "test.yml").write_text(json.dumps({"rule_files": [str(ALERTS)], "tests": [test]}))
+
+    subprocess.run(["promtool", "test", "rules", tmp_path / "test.yml"], check=True)
 
 
 @pytest.mark.prometheus
