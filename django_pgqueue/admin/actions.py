@@ -310,7 +310,7 @@ class JobActionsAdmin(ReadOnlyAdmin):
             return self._confirmation(request, queryset, action, form, back_url)
         options = form.options() if is_confirmed else {}
         try:
-            self._change_many(request, self._parts(request, queryset, action, options), action, options)
+            self._change_many(request, self._parts(request, queryset, action), action, options)
         except ValueError as error:
             self.message_user(request, str(error), messages.ERROR)
         return None
@@ -377,14 +377,14 @@ class JobActionsAdmin(ReadOnlyAdmin):
         return MoveForm(data, set().union(*queues) if queues and all(queues) else None)
 
     def _parts(
-        self, request: HttpRequest, queryset: models.QuerySet, action: ActionLabels, options: dict[str, Any]
+        self, request: HttpRequest, queryset: models.QuerySet, action: ActionLabels
     ) -> Sequence[models.QuerySet]:
         """Return the jobs to change, oldest slice first. Millions that match may be in other statuses."""
         if not selects_across(request):
             return [queryset]
         applicable = queryset.filter(status__in=action.from_statuses)
-        # These options apply to all jobs together, and a later slice could contain the copies of earlier jobs.
-        if action is RUN_AGAIN or options.keys() & {"limit", "spread", "when"}:
+        # These look at all jobs together: to choose among equal keys, to apply a limit or a time, or to spare copies.
+        if action in (REQUEUE, RESCHEDULE, RUN_AGAIN):
             return [applicable]
         return list(self._changelist(request).parts(applicable))[::-1]
 

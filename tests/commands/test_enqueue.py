@@ -91,3 +91,9 @@ def test_enqueue_rejects_invalid_call(pgqueue, arguments, message):
         pgqueue("enqueue", *arguments)
 
     assert not Job.objects.exists()
+
+
+@pytest.mark.parametrize("flag", ["--run-after", "--expires"])
+def test_a_two_digit_year_is_refused(pgqueue, flag):
+    with pytest.raises(CommandError, match="four digits"):
+        pgqueue("enqueue", "nothing", flag, "0026-01-01")

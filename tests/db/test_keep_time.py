@@ -209,3 +209,14 @@ def test_a_worker_starts_no_job_before_its_time(start_worker):
     wait_until(lambda: done.count() == 3)
     assert all(job.started_at >= times[job.pk] for job in done)
     assert row(distant.id, "status", "available_at") == ("blocked", times[int(distant.id)])
+
+
+def test_a_job_that_keeps_its_time_joins_its_new_order_only_then():
+    step.using(run_after="30d").enqueue("a")
+    Job.objects.cancel()
+
+    Job.objects.edit_and_requeue(args=["b"], keep_time=True)
+
+    assert Job.objects.get().lane_state == "scheduled"
+    assert Job.objects.reschedule(0)
+    assert [result.args for result in run_jobs()] == [["b"]]

@@ -1,13 +1,16 @@
 """A task that returns with uncommitted writes loses them, so its job fails with an explanation."""
 
+from contextlib import suppress
+
 import pytest
-from django.db import connections
+from django.db import DataError, connections
 
 from django_pgqueue.core.outcomes import Failed, Succeeded
 from django_pgqueue.worker.slots.job import InFlightJob
 from tests.support.app import transaction_tasks as tasks
 from tests.support.app.models import Mark
-from tests.support.helpers import claim_one, wait_until
+from tests.support.app.tasks import ACTS, act
+from tests.support.helpers import claim_one, here, wait_until
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -63,3 +66,15 @@ def test_atomic_task_that_leaves_a_nested_block_open_fails(run):
     assert not Mark.objects.exists()
     assert isinstance(run(tasks.write_atomically), Succeeded)
     assert Mark.objects.count() == 1
+
+
+def test_task_that_returns_in_a_failed_transaction_fails(run, monkeypatch):
+    def ignore_an_error():
+        here("BEGIN")
+        Mark.objects.create(note="lost")
+        with suppress(DataError):
+            here("SELECT 1 / 0")
+
+    monkeypatch.setitem(ACTS, "ignore", ignore_an_error)
+
+    assert run(act, "ignore").error.class_path == "django_pgqueue.exceptions.TransactionLeftOpen"

@@ -12,9 +12,9 @@ from django_pgqueue.problems import find_problems
 from .helpers import actor, enqueue_jobs, here
 
 
-def make_worker(name="web-1", **columns):
+def make_worker(name="web-1", using=None, **columns):
     defaults = {"hostname": name, "process_id": 1, "backend": "default", "queues": "*", "concurrency": 4}
-    return Worker.objects.create(name=name, **defaults | {"is_claiming": True} | columns)
+    return Worker.objects.db_manager(using).create(name=name, **defaults | {"is_claiming": True} | columns)
 
 
 def append(minutes_ago=0, queue_name="default", task_path="shop.tasks.send_receipt", **counts):

@@ -86,11 +86,11 @@ class SchedulingWorker:
         raise AssertionError("the scheduler never becomes idle")
 
 
-def make_schedule(**columns):
+def make_schedule(using=None, **columns):
     """Create a schedule as an operator would in the admin."""
     values = {"backend": "default", "queue_name": "default", "task_path": nothing.module_path, "name": "by hand"}
     timing = {} if "expression" in columns else {"every_seconds": 60}
-    return Schedule.objects.create(**values | timing | columns)
+    return Schedule.objects.db_manager(using).create(**values | timing | columns)
 
 
 def make_tick(name, *, ago=timedelta(0)):

@@ -12,6 +12,7 @@ from django_pgqueue.compat import InvalidTask, Task, TaskResultDoesNotExist
 from django_pgqueue.core.annotations import in_current_time_zone, with_annotated_types
 from django_pgqueue.core.parsing import parse_choice, parse_duration, parse_integer, parse_json
 from django_pgqueue.core.serialization import check_call
+from django_pgqueue.core.times import check_year
 from django_pgqueue.exceptions import PgQueueError
 from django_pgqueue.models.task_paths import task_hint, task_paths
 
@@ -70,6 +71,7 @@ def add_subcommands(subparsers: Any) -> None:
 def _parse_time(text: str, name: str) -> datetime | float:
     """Return a date and time, by default in the current time zone, or the seconds of a duration."""
     if "-" in text[1:] and (timestamp := dateparse.parse_datetime(text.strip())):
+        check_year(timestamp)
         return in_current_time_zone(timestamp)
     return parse_duration(text, name)
 
@@ -90,6 +92,8 @@ def enqueue(command: Invocation) -> None:
         result = (task.using(**using) if using else task).enqueue(*args, **kwargs)
     except (InvalidTask, ImproperlyConfigured, PgQueueError, TaskResultDoesNotExist, TypeError, ValueError) as error:
         raise CommandError(str(error)) from error
+    if command.backend.alias not in ("default", task.backend):
+        command.note(f"Warning: --backend doesn't apply here. The task has its own backend, {task.backend!r}.")
     text = (
         f"Job {result.id}."
         if getattr(result, "created", True)
