@@ -214,6 +214,8 @@ class CappedPaginator(Paginator):
     @property
     def is_partial(self) -> bool:
         """Whether older jobs that were not searched may also match."""
+        if self._rows.query.is_empty():  # A filter is invalid.
+            return False
         return self.has_partial_matches or (self.access is Access.NEWEST and self._found.is_partial)
 
     @property

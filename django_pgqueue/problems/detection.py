@@ -133,7 +133,8 @@ def _run_checks(connection: Connection, alias: str, counted: Mapping[str, int]) 
     if unchecked:
         found.append(incomplete_check(list(dict.fromkeys(unchecked))))
     elif all(problem.severity == Severity.INFO for problem in found):
-        found.append(workers.no_problems(all_live))
+        is_paused = any(problem.kind == "paused_task" for problem in found)
+        found.append(tasks.only_paused() if is_paused else workers.no_problems(all_live))
     return found
 
 

@@ -112,6 +112,11 @@ def paused_task(pause: PausedTask, backend: str) -> Problem:
     return Problem("paused_task", Severity.INFO, describe_pause(pause), remedy, Link("django_pgqueue_job_tasks", {}))
 
 
+def only_paused() -> Problem:
+    """Postponed jobs aren't due, so the usual summary would say that there is no backlog."""
+    return Problem("all_well", Severity.SUCCESS, gettext("No problems found, but the jobs of paused tasks wait."))
+
+
 def ignored_pause(task_path: str, workers: Sequence[str]) -> Problem:
     text = gettext("Task %(task)s may still be running.") % {"task": quoted(task_path)}
     remedy = gettext("Restart these workers with the current release, and with access to django_pgqueue_taskpause.")

@@ -120,3 +120,26 @@ def test_the_grants_of_earlier_releases_suffice_for_everything_else(pgqueue, adm
             pgqueue("pause-task")
     finally:
         here("RESET ROLE")
+
+
+@pytest.mark.parametrize(
+    ("call", "message"),
+    [
+        ("pause-task --for 2h", "Specify the task"),
+        ("pause-task harmful --for 0", "more than 0"),
+        ("resume harmful", "use resume-task"),
+    ],
+)
+def test_a_call_that_would_do_nothing_is_refused(pgqueue, settings, call, message):
+    settings.TASKS = {"default": backend()}
+    pgqueue("pause-task", "harmful")
+
+    with pytest.raises(CommandError, match=message):
+        pgqueue(*call.split())
+
+
+def test_the_summary_does_not_deny_the_backlog_of_a_paused_task():
+    register_fake_worker()
+    paused_tasks.pause(connection, PATH, "alice")
+
+    assert [each.text for each in problems("all_well")] == ["No problems found, but the jobs of paused tasks wait."]

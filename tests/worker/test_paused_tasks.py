@@ -141,13 +141,14 @@ def test_a_worker_without_the_grant_works_as_before_and_is_named(start_worker, w
 
 def test_a_worker_keeps_polling_when_it_loses_the_grant(start_worker, worker_role):
     pause(harmful)
-    start_worker(DATABASE_URL=worker_role.url)
+    worker = start_worker(DATABASE_URL=worker_role.url)
     wait_until(lambda: here("SELECT id FROM django_pgqueue_taskpause WHERE acknowledged_by <> '[]'"))
 
     here(f"REVOKE ALL ON django_pgqueue_taskpause FROM {worker_role.name}")
     paused_queues.pause(connection, "default", "slow", "alice")
 
     wait_until(lambda: Pause.objects.get().heeded_by)
+    worker.wait_for_log("so it runs paused tasks")
 
 
 def test_a_pause_releases_prefetched_jobs_and_keeps_the_prefetch_small(make_driver):

@@ -9,9 +9,10 @@ from django.db import connections
 
 from django_pgqueue.core.parsing import did_you_mean, parse_duration
 from django_pgqueue.core.text import manage_command
-from django_pgqueue.db import paused_queues
+from django_pgqueue.db import paused_queues, paused_tasks
 from django_pgqueue.db.scan import waiting_queues
 from django_pgqueue.models.pauses import path_to_pause
+from django_pgqueue.registry import name_of
 
 from ..arguments import add_option, check_queues, parsed_by
 from .base import Invocation, add_operator, add_subcommand
@@ -83,6 +84,8 @@ def resume(command: Invocation) -> None:
         pauses = paused_queues.pauses(connection, backend.alias)
         if others := [pause for pause in pauses if pause.queue_name in names]:
             hint = f" {others[0]}. Use --everybody to remove that pause."
+        elif any(given in (each.task_path, name_of(each.task_path)) for each in paused_tasks.pauses(connection)):
+            hint = " That is a paused task; use resume-task."
         else:
             hint = did_you_mean(given, [pause.queue_name for pause in pauses])
         raise CommandError(f"{command.operator} has not paused {given!r}.{hint}")

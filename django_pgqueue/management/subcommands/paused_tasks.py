@@ -39,6 +39,10 @@ def add_subcommands(subparsers: Any) -> None:
 
 def pause(command: Invocation) -> None:
     options, database = command.options, command.backend.database
+    if options["seconds"] == 0:
+        raise CommandError("--for must be more than 0. Leave it out to pause the task until it is resumed.")
+    if options["task"] is None and (options["seconds"] or options["note"]):
+        raise CommandError("Specify the task to pause.")
     if options["task"] is not None:
         path = _path_of(command)
         paused_tasks.pause(connections[database], path, command.operator, options["note"] or "", options["seconds"])

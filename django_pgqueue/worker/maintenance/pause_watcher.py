@@ -90,6 +90,8 @@ class PauseWatcher:
                 raise
             self._reads_paused_tasks = False  # Their table or its grant may have been removed.
             polled, task_pauses = self._read()
+            if not self._reads_paused_tasks:
+                logger.warning("This worker can no longer read django_pgqueue_taskpause, so it runs paused tasks.")
         pauses, self.has_expiring_jobs = polled.pauses, polled.has_expiring_jobs
         if polled.has_row:  # otherwise the next report restores the row, with the drain
             self._drain.update(polled.drained_at)
