@@ -154,6 +154,11 @@ class Pipeline:
     def _raise_first_error(self, results: Sequence[PGresult]) -> None:
         for result in results:
             if result.status == ExecStatus.FATAL_ERROR:
-                if result.error_field(DiagnosticField.SQLSTATE) is None:  # libpq lost the connection
-                    raise psycopg.OperationalError(result.error_message.decode(errors="replace").strip())
-                raise psycopg.errors.error_from_result(result, self._transformer.encoding)
+                raise error_of(result, self._transformer.encoding)
+
+
+def error_of(result: PGresult, encoding: str) -> psycopg.Error:
+    """Return the exception for the *result* of a statement that has failed."""
+    if result.error_field(DiagnosticField.SQLSTATE) is None:  # libpq lost the connection
+        return psycopg.OperationalError(result.error_message.decode(errors="replace").strip())
+    return psycopg.errors.error_from_result(result, encoding)

@@ -1,6 +1,7 @@
 """Install the Celery apps for one test module at a time, and leave nothing behind that other tests could notice."""
 
 import logging
+from importlib import import_module
 
 import pytest
 from django.apps import apps
@@ -29,10 +30,12 @@ def _celery_apps(django_db_setup, django_db_blocker):
         with django_db_blocker.unblock(), connection.schema_editor() as editor:
             for model in models:
                 editor.create_model(model)
+            editor.execute(import_module(f"{conf.__package__}.migrations.0002_start_function").START_SQL, None)
         yield
         with django_db_blocker.unblock(), connection.schema_editor() as editor:
             for model in models:
                 editor.delete_model(model)
+            editor.execute("DROP FUNCTION pgqueue_celery_start")
         for name in ("django_pgqueue", *reporting.FRAMEWORK_LOGGERS):
             logger = logging.getLogger(name)
             logger.filters = [each for each in logger.filters if each.__module__ != reporting.__name__]

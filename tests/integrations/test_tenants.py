@@ -27,7 +27,7 @@ def tenant_site(folder, **variables):
     with new_database("tenants") as (name, server), database_alias("tenants") as database:
         database.settings_dict["NAME"] = name
         variables = {"DATABASE_NAME": name, "DJANGO_SETTINGS_MODULE": "settings", "CONN_MAX_AGE": "0", **variables}
-        site = Project(folder, {**server, **variables}, programs_with("django-tenants==4.*"))
+        site = Project(folder, {**server, **variables}, programs_with("django-tenants==4.*", "celery"))
         site.run("python", "-m", "django", "makemigrations", "customers", "shop", "-v0")
         yield site, database
 
@@ -48,6 +48,18 @@ def test_task_runs_in_tenant_schema_and_does_not_leak_it(max_age, tmp_path):
         "no tenant": ["public", "public"],
         "quotas": ["orders"],  # shared by the tenants
     }
+
+
+def test_celery_tasks_start_and_are_revoked_in_any_tenant(tmp_path):
+    with tenant_site(tmp_path / "site", CELERY_APP="shop.celery.app") as (site, _):
+        site.run("python", "-m", "django", "migrate_schemas", "-v0")
+        output = site.run("python", "celery_scenario.py")
+
+    assert json.loads(output.splitlines()[-1]) == {
+        "blue": ["blue 0", "blue 2", "blue 4"],
+        "green": ["green 1", "green 5"],
+    }
+    assert "WARNING" not in output and "ERROR" not in output
 
 
 @pytest.mark.pgbouncer

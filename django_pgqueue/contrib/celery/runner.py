@@ -40,6 +40,7 @@ from .parameters import copy_parameters
 
 logger = logging.getLogger("django_pgqueue")
 
+START_SQL = "pgqueue_celery_start(%(id)s, %(fence)s, %(metadata)s, %(is_last)s, %(values)s)"  # see migration 0002
 REDELIVERY_SECONDS = 1.0
 POLLS_PER_RESET = 100  # the queue limits a job's snoozes, whereas only max_retries limits polling
 
@@ -166,7 +167,7 @@ class Attempt:
             raise Expire
         started = {jobs.STARTED: self.context.attempt, jobs.OWNER: self.job_id}
         acknowledge = partial(sources.mark_started, self.context, started, is_last=not self.task.acks_late)
-        if acknowledge(unless=revocation.MAY_BE_REVOKED_SQL, values=revocation.values_of(request)):
+        if acknowledge(unless=revocation.MAY_BE_REVOKED_SQL, sql_call=START_SQL, values=revocation.values_of(request)):
             return
         if revocation.take_revocation(request, self.job_id, self.options):
             request._announce_revoked("revoked", False, None, False)

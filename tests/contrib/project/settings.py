@@ -2,6 +2,8 @@
 
 import os
 
+from django.db.backends.signals import connection_created
+
 from tests.settings import *  # noqa: F403
 from tests.settings import INSTALLED_APPS, TASKS
 
@@ -21,3 +23,11 @@ def set_tenant(context, run):
 
 if "TEST_TENANT" in os.environ:
     TASKS["default"]["OPTIONS"]["MIDDLEWARE"] = [f"{__name__}.set_tenant"]
+
+
+def set_up_session(connection, **kwargs):
+    connection.cursor().execute(os.environ["TEST_SESSION_SQL"])
+
+
+if "TEST_SESSION_SQL" in os.environ:
+    connection_created.connect(set_up_session)

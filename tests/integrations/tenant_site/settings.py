@@ -13,6 +13,8 @@ DATABASES = {
 }
 DATABASE_ROUTERS = ["django_tenants.routers.TenantSyncRouter"]
 SHARED_APPS = ["django_tenants", "customers", "django.contrib.contenttypes", "django_pgqueue"]
+if PGQUEUE_CELERY_APP := os.environ.get("CELERY_APP"):
+    SHARED_APPS.append("django_pgqueue.contrib.celery")
 TENANT_APPS = ["shop"]
 INSTALLED_APPS = [*SHARED_APPS, *TENANT_APPS]
 PG_EXTRA_SEARCH_PATHS = os.environ.get("EXTRA_SEARCH_PATHS", "").split()
