@@ -40,7 +40,7 @@ jobs:
           persist-credentials: false
       - name: Let Git read a checkout that another user owns
         run: git config --system --add safe.directory "$GITHUB_WORKSPACE"
-      - name: Install micromamba, which provides Python 3.14 and 3.15
+      - name: Install micromamba, which provides Python 3.12 to 3.15
         uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none

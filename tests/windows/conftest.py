@@ -47,7 +47,7 @@ def site(tmp_path):
 
 
 @pytest.fixture
-def manage(site, tmp_path):
+def manage(site, tmp_path, request):
     """Return a function that starts a `Command`. Afterward, each is killed, which must leave no process connected."""
     started = []
 
@@ -55,9 +55,16 @@ def manage(site, tmp_path):
         started.append(Command(site, tmp_path / f"{len(started)}.log", arguments))
         return started[-1]
 
+    failures = request.session.testsfailed
     yield start
     for command in started:
         command.process.kill()
+        if request.session.testsfailed > failures:
+            command.kill_all()
         print(command.log)
     sessions = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND application_name ~ 'pgq'"
-    wait_until(lambda: connection.cursor().execute(sessions).fetchone() == (0,))
+    try:
+        wait_until(lambda: connection.cursor().execute(sessions).fetchone() == (0,))
+    finally:  # A worker that is left would run the next test's jobs.
+        for command in started:
+            command.kill_all()

@@ -1,10 +1,12 @@
 """Run ``manage.py`` in a console of its own, as a developer does."""
 
+import ctypes
 import subprocess
 import sys
 import time
 
-PATIENCE_SECONDS = 90
+PATIENCE_SECONDS = 180
+CREATE_SUSPENDED = 0x4
 
 # A process can press a key only in the console that it is attached to.
 PRESS = """
@@ -37,8 +39,16 @@ class Command:
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=subprocess.STDOUT,
-                creationflags=subprocess.CREATE_NO_WINDOW,
+                creationflags=subprocess.CREATE_NO_WINDOW | CREATE_SUSPENDED,
             )
+        # A job object also contains the descendants whose parents have exited.
+        self._job = ctypes.windll.kernel32.CreateJobObjectW(None, None)
+        assert ctypes.windll.kernel32.AssignProcessToJobObject(self._job, int(self.process._handle))
+        ctypes.windll.ntdll.NtResumeProcess(int(self.process._handle))
+
+    def kill_all(self):
+        """Kill the command and every process that it has started."""
+        assert ctypes.windll.kernel32.TerminateJobObject(self._job, 1)
 
     @property
     def log(self):

@@ -34,6 +34,8 @@ def test_reload_survives_a_syntax_error_at_the_start_and_later(manage, site):
     models.write_text("VERSION =")
     worker.wait_for("Waiting for a code change", 2)
     models.write_text("VERSION = 30")
+    for step in (" starting: ", "is ready"):
+        worker.wait_for(step, 2)
     assert finished(tasks.describe.enqueue()).return_value == [sys.prefix, 30]
     worker.press_ctrl_c()
 
