@@ -10,7 +10,7 @@ import re
 import threading
 from collections.abc import Callable
 from contextlib import contextmanager
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from inspect import getmembers
 from itertools import product
 from types import SimpleNamespace
@@ -23,18 +23,20 @@ from django.db.models.functions import Now
 from django.test.utils import CaptureQueriesContext
 
 from django_pgqueue import JobBusy
+from django_pgqueue.core.edits import Edit
 from django_pgqueue.core.outcomes import (
     Cancelled,
     Claim,
     ErrorRecord,
     Failed,
     Held,
+    Postponed,
     Released,
     Retried,
     Snoozed,
     Succeeded,
 )
-from django_pgqueue.db import actions, leases, pruning, workers
+from django_pgqueue.db import actions, edits, leases, pruning, rescheduling, workers
 from django_pgqueue.db import claim as claiming
 from django_pgqueue.db import enqueue as enqueueing
 from django_pgqueue.db import finalize as finalizing
@@ -63,6 +65,8 @@ from tests.support.helpers import (
 pytestmark = pytest.mark.django_db(transaction=True)
 
 ERROR = ErrorRecord.plain(ValueError, "no")
+EDIT = Edit(args=[3, 4], kwargs={})
+MUCH_LATER = datetime(2100, 1, 1, tzinfo=UTC)
 
 
 # ---- operations
@@ -124,6 +128,11 @@ def recover_owned(connection, claims):
     return {job.id for job in leases.recover_lost(connection, leases.lock_owned(connection, "worker", []))}
 
 
+def hold_while_selected(connection, claims):
+    action = actions.while_selected(actions.HOLD, dict.fromkeys(ids_of(claims), "pending"), lambda ids: ids)
+    return set(action.change(connection, ids_of(claims)))
+
+
 def prune_large(connection, claims):
     parameters = {"older_than": 0.0, "foreign_backends": [], "related": 10}
     ids = ids_of(claims)
@@ -144,19 +153,24 @@ OPERATIONS = {
     "fail": finalizing_with(lambda claim: Failed(claim, ERROR)),
     "cancel by its task": finalizing_with(lambda claim: Cancelled(claim, ERROR)),
     "release": finalizing_with(Released),
+    "postpone": finalizing_with(lambda claim: Postponed(claim, task_path="paused")),
     "interrupt": finalizing_with(lambda claim: Released(claim, started=True)),
     "renew": Operation(("running",), lambda connection, claims: leases.renew(connection, claims, 60)),
     "recover": Operation(("running",), recover),
     "recover_owned": Operation(("running",), recover_owned),
     "hold": operator_action(actions.HOLD),
+    "hold while selected": Operation(("pending",), hold_while_selected),
     "unhold": operator_action(actions.UNHOLD),
     "start anyway": operator_action(actions.START_ANYWAY),
     "cancel": operator_action(actions.CANCEL),
     "requeue": operator_action(actions.REQUEUE),
+    "edit and requeue": operator_action(edits.Editor(EDIT, {}).action),
     "discard": operator_action(actions.DISCARD),
     # These leave their jobs in a status that other operations would find, so they have jobs of their own.
     "run now": operator_action(actions.RUN_NOW)._replace(statuses=("scheduled",)),
     "move": operator_action(actions.move_to("elsewhere", None))._replace(statuses=("scheduled",)),
+    "edit": operator_action(edits.WaitingEditor(EDIT, {}).action)._replace(statuses=("scheduled",)),
+    "reschedule": operator_action(rescheduling.Rescheduler(MUCH_LATER).action)._replace(statuses=("scheduled",)),
     "run again": operator_action(actions.RUN_AGAIN)._replace(statuses=("repeatable",)),
     "prune": Operation(
         ("done",), lambda connection, claims: set(range(pruning.prune(connection, 0, 0.0, 100).deleted))
@@ -272,9 +286,9 @@ def test_every_statement_that_locks_or_changes_jobs_is_covered(monkeypatch):
     """Fails until a new operation is added above."""
     texts = {
         f"{module.__name__}.{name}": text
-        for module in (claiming, finalizing, leases, actions, pruning, workers)
+        for module in (claiming, finalizing, leases, actions, edits, rescheduling, pruning, workers)
         for name, text in getmembers(module)
-        if name.endswith("_SQL") and re.search(r"UPDATE django_pgqueue_job\b|FOR (NO KEY )?UPDATE", text)
+        if re.fullmatch(r"[A-Z]\w*_SQL", name) and re.search(r"UPDATE django_pgqueue_job\b|FOR (NO KEY )?UPDATE", text)
     }
     used = set()
     add = Pipeline.add

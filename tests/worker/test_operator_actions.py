@@ -79,6 +79,8 @@ CASES = {
     "run_now": (lambda: adding(available_at=timezone.now() + timedelta(days=1)), [], [3]),
     "run_again": (lambda: adding("done"), [], [3]),
     "edit_and_requeue": (lambda: adding("failed"), [], [7]),
+    "edit": (adding, [3], [7]),
+    "reschedule": (adding, [3], []),
     "hold": (adding, [3], []),
     "unhold": (lambda: adding("held"), [], [3]),
     "cancel": (adding, [3], []),
@@ -86,8 +88,18 @@ CASES = {
     "discard": (blocking_an_order, [], [30]),
     "move": (behind_another, [30, 3], [3, 30]),
 }
-COMMANDS = {"edit_and_requeue": ["edit", "--set", "a=5"], "move": ["move", "--to-priority", "5"]}
-FORMS = {"edit_and_requeue": {"argument-a": "5", "argument-b": "2"}, "move": {"priority": "5"}}
+COMMANDS = {
+    "edit_and_requeue": ["edit", "--set", "a=5"],
+    "move": ["move", "--to-priority", "5"],
+    "edit": ["edit-waiting", "--set", "a=5"],
+    "reschedule": ["reschedule", "--to", "1h"],
+}
+FORMS = {
+    "edit_and_requeue": {"argument-a": "5", "argument-b": "2"},
+    "move": {"priority": "5"},
+    "edit": {"argument-a": "5", "argument-b": "2"},
+    "reschedule": {"when": "1h"},
+}
 
 
 @pytest.mark.system
