@@ -12,7 +12,7 @@ import re
 import psycopg
 import pytest
 
-from django_pgqueue.db import actions, effects, expiry, health, leases, pruning
+from django_pgqueue.db import actions, edits, effects, expiry, health, leases, paused_tasks, pruning, rescheduling
 from django_pgqueue.db import claim as claiming
 from django_pgqueue.db import enqueue as enqueueing
 from django_pgqueue.db import finalize as finalizing
@@ -351,6 +351,7 @@ FINALIZE = {
     "hold": finalizing.HOLD_SQL,
     "fail": finalizing.FAIL_SQL,
     "release": finalizing.RELEASE_SQL,
+    "postpone": finalizing.POSTPONE_SQL,
     "interrupt": finalizing.INTERRUPT_SQL,
 }
 SIZES = [(kind, count) for kind in FINALIZE for count in (1, 50, 200)]
@@ -499,6 +500,21 @@ def test_actions_on_live_jobs_use_the_primary_key(table, count):
         for status in ("pending", "running"):
             values = used_by(statement, {**constants, "ids": table.ids(status, count)})
             check(table, statement, values, job=[PRIMARY_KEY], buffers=40 + 30 * count)
+
+
+def test_changes_to_waiting_jobs_use_the_primary_key(table):
+    ids = table.ids("pending", 50)
+    values = {"ids": ids, "statuses": ["pending"], "by": "", "notify": "asleep", "time": "2100-01-01", "until": None}
+    values["jobs"] = json.dumps({job_id: {"args": "[]", "kwargs": "{}"} for job_id in ids})
+    for statement in (
+        actions.LOCK_MANY_SQL,
+        edits.LOCK_SQL,
+        edits.EDIT_WAITING_SQL,
+        rescheduling.LOCK_SQL,
+        rescheduling.RESCHEDULE_SQL,
+        paused_tasks.ADVANCE_SQL,
+    ):
+        check(table, statement, used_by(statement, values), job=[PRIMARY_KEY], buffers=40 + 30 * 50)
 
 
 def test_the_holders_of_keys_are_found_by_their_keys(table):
