@@ -8,6 +8,6 @@ Read `attempt` first.
 - What a task can use: `current`, `results`, `earlier_attempts`, `progress`, `job_updates`, `soft_timeouts`,
   `quota_use`, `quota_warnings`.
 - Its connections: `connections`, `session_pool`, `connection_limit`, `committing`, `early_release`, `pooling_backends`,
-  `leftover_generators`.
+  `leftover_generators`, `idle_calls`.
 - Cancelling its queries: `query_cancel`, `thread_holds`.
 """

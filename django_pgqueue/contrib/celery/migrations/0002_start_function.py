@@ -25,4 +25,4 @@ END $$
 class Migration(QueueMigration):
     dependencies = [("django_pgqueue_celery", "0001_initial")]
 
-    operations = [RunPostgreSQL([START_SQL], ["DROP FUNCTION pgqueue_celery_start"])]
+    operations = [RunPostgreSQL([START_SQL], ["DROP FUNCTION IF EXISTS pgqueue_celery_start"])]
