@@ -277,10 +277,14 @@ def test_programs_and_queries_in_a_task_s_own_threads_end_before_its_retry(start
     assert not list(Job.objects.filter(return_value="overlap").values_list("args"))
 
 
-def test_calls_and_programs_of_anyio_end_before_the_retry(start_worker, tmp_path):
-    waits = ["compute", "program", "late query", "run_process"]
+@pytest.mark.parametrize(
+    ("waits", "grace"),
+    [(["compute", "program", "late query"], "600"), (["run_process"], "2")],
+    ids=["by the interruption", "with the child"],
+)
+def test_calls_and_programs_of_anyio_end_before_the_retry(start_worker, tmp_path, waits, grace):
     results = [parts.wait_with_anyio.enqueue(wait, str(tmp_path / wait)) for wait in waits]
-    start_worker("--grace", "2", BACKOFF="0")
+    start_worker("--grace", grace, BACKOFF="0")
 
     for result in results:
         wait_for_status(result.id, "done")

@@ -25,6 +25,7 @@ from .calls import ThreadCall, is_in_query
 
 # What identifies a call in a pool: its future in a ``ThreadPoolExecutor``, or its context in anyio.
 Work = Future[Any] | Context | None
+ANYIO_RUNNERS = ("WorkerThread.run", "WorkerThread._run_job")  # Which one has the context depends on the version.
 
 
 class ForeignCall(ThreadCall):
@@ -82,8 +83,8 @@ def work_of(thread: threading.Thread) -> Work:
         callee, name = name, frame.f_code.co_qualname
         if name == "_WorkItem.run":
             work = getattr(frame.f_locals.get("self"), "future", None)
-        elif name == "WorkerThread.run" and callee != "Queue.get":  # Older versions keep the context while idle.
-            work = frame.f_locals.get("context")
+        elif name in ANYIO_RUNNERS and callee != "Queue.get":  # Older versions keep the context while idle.
+            work = frame.f_locals.get("context", work)
     return work if isinstance(work, Future | Context) else None
 
 
