@@ -28,6 +28,7 @@ from tests.support.event_loop import submit as submit_async
 from tests.support.helpers import (
     PATIENCE_SECONDS,
     InThread,
+    actor,
     claim_one,
     database_alias,
     enqueue,
@@ -253,7 +254,7 @@ def test_concurrent_calls_run_function_once(times):
             barrier.wait()
             return once(f"charge {number}", gateway.charge)
 
-        results = [actor.result() for actor in (InThread(call), InThread(call))]
+        results = [thread.result() for thread in (InThread(call), InThread(call))]
 
         assert (results, gateway.calls) == ([{"id": 1, "cents": 4200}] * 2, 1)
 
@@ -267,6 +268,56 @@ def test_job_snoozes_after_waiting_for_concurrent_call(monkeypatch):
     _, outcome = run_attempt(lambda: once("charge", gateway.charge))
 
     assert (type(outcome), gateway.calls) == (Snoozed, 0)
+
+
+@committing
+@pytest.mark.parametrize("is_recording", [False, True])
+def test_aonce_waits_for_the_result_of_a_concurrent_call(monkeypatch, is_recording):
+    first = statements.Execution("charge", "first", None)
+    statements.begin(connection, first, None)
+    gateway = Gateway()
+
+    with actor() as other:
+        sql(other, "BEGIN")
+        if is_recording:
+            sql(other, "UPDATE django_pgqueue_effect SET key = key")
+
+        def finish_the_first(effect):
+            statements.happened(other, execution=first, result='"first"')
+            sql(other, "COMMIT")
+            return 0.001
+
+        monkeypatch.setattr(effects._Effect, "_next_pause", finish_the_first)
+
+        assert (async_to_sync(aonce)("charge", sync_to_async(gateway.charge)), gateway.calls) == ("first", 0)
+
+
+@committing
+def test_an_effect_begins_if_a_concurrent_call_has_just_done_nothing(monkeypatch):
+    statements.begin(connection, statements.Execution("charge", "first", None), None)
+    gateway, find = Gateway(), statements.find
+
+    def find_too_late(connection, key):
+        statements.not_happened(connection, key=key, token="first")
+        return find(connection, key)
+
+    monkeypatch.setattr(statements, "find", find_too_late)
+    once("charge", gateway.charge, unknown="hold")
+
+    assert (gateway.calls, effect_status()) == (1, "happened")
+
+
+@committing
+def test_an_effect_whose_result_the_database_refuses_is_not_repeated(request):
+    here("ALTER TABLE django_pgqueue_effect ADD CONSTRAINT no_result CHECK (result IS NULL)")
+    request.addfinalizer(lambda: here("ALTER TABLE django_pgqueue_effect DROP CONSTRAINT no_result"))
+    gateway = Gateway()
+
+    for _ in range(2):
+        with pytest.raises(Fail, match="has happened, but its result"):
+            once("charge", gateway.charge)
+
+    assert gateway.calls == 1
 
 
 @pytest.mark.direct

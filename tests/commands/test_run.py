@@ -18,6 +18,7 @@ from django.db import connection, transaction
 from django.utils import timezone, translation
 
 from django_pgqueue.models import Job
+from django_pgqueue.models.managers import JobManager
 from django_pgqueue.signals import worker_process_started
 from django_pgqueue.testing import run_jobs
 from tests.settings import database_url
@@ -28,7 +29,7 @@ from tests.support.app.models import Mark
 from tests.support.app.tasks import act, act_async, act_atomically, act_with_context, add, nothing
 from tests.support.app.worker_tasks import leave_transaction_open
 from tests.support.documents import ROOT
-from tests.support.helpers import PATIENCE_SECONDS, InThread, backend, claim_jobs, job_trigger, row, wait_until
+from tests.support.helpers import PATIENCE_SECONDS, InThread, backend, claim_jobs, here, job_trigger, row, wait_until
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -323,6 +324,23 @@ def test_locked_job_and_open_transaction_are_refused(pgqueue):
         pgqueue("run", job.pk)
     with transaction.atomic(), pytest.raises(CommandError, match="inside an atomic block"):
         pgqueue("run", job.pk)
+
+
+def test_the_outcome_waits_for_a_lock_on_the_job(pgqueue, monkeypatch):
+    settle = JobManager.settle
+
+    def settle_while_locked(jobs, outcomes):
+        monkeypatch.setattr(JobManager, "settle", settle)
+        here("SET lock_timeout = '20ms'")
+        with locked_elsewhere(job):
+            return settle(jobs, outcomes)
+
+    monkeypatch.setattr(JobManager, "settle", settle_while_locked)
+    job = Job.objects.get(pk=add.enqueue(1, 2).id)
+
+    pgqueue("run", job.pk)
+
+    assert row(job.pk, "status", "attempts") == ("done", 1)
 
 
 @pytest.mark.slow

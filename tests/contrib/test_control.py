@@ -81,6 +81,25 @@ def test_tasks_can_be_revoked_by_a_stamp(app):
     assert marks() == ["b"]
 
 
+def test_a_revoked_value_of_another_stamp_lets_a_task_start_and_acknowledges_it(app):
+    result = tasks.note.si("runs").stamp(region="a").delay()
+
+    app.control.revoke_by_stamped_headers({"tenant": "a"})
+    run_jobs()
+
+    assert (marks(), job_of(result).max_attempts) == (["runs"], 1)
+
+
+@pytest.mark.parametrize(("terminate", "status"), [(False, "running"), (True, "cancelled")])
+def test_only_terminate_stops_a_running_task_with_a_revoked_stamp(app, terminate, status):
+    results = [tasks.note.si(tenant).stamp(tenant=tenant).delay() for tenant in "ab"]
+    Job.objects.claim("worker", 2)
+
+    app.control.revoke_by_stamped_headers({"tenant": "a"}, terminate=terminate)
+
+    assert [job_of(each).status for each in results] == [status, "running"]
+
+
 def test_ping_is_answered_for_each_host_with_a_live_worker(app):
     assert (app.control.ping(), app.control.inspect().ping()) == ([], None)
     add_worker("a"), add_worker("b"), add_worker("silent", seen_at=Now() - timedelta(minutes=5))

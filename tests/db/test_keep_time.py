@@ -220,3 +220,20 @@ def test_a_job_that_keeps_its_time_joins_its_new_order_only_then():
     assert Job.objects.get().lane_state == "scheduled"
     assert Job.objects.reschedule(0)
     assert [result.args for result in run_jobs()] == [["b"]]
+
+
+@pytest.mark.parametrize(
+    ("task", "keep_time", "state"),
+    [
+        (unique.using(run_after="1h"), True, None),
+        (step.using(run_after="1h"), False, None),
+        (crawl.using(job_key="debounced", if_exists="debounce", delay=60, max_delay=600), True, "scheduled"),
+    ],
+    ids=["no group", "due at once", "debounced with a limit"],
+)
+def test_an_edited_job_waits_outside_its_group_only_if_an_enqueued_one_would(task, keep_time, state):
+    jobs = cancelled(task.enqueue("a"))
+
+    jobs.edit_and_requeue(args=["b"], keep_time=keep_time)
+
+    assert jobs.get().lane_state == state

@@ -3,7 +3,7 @@
 from datetime import timedelta
 
 import pytest
-from django.db import connection
+from django.db import connection, transaction
 from django.db.models import F
 from django.utils import timezone
 
@@ -14,7 +14,8 @@ from django_pgqueue.models import Job, TaskPause
 from tests.support.app.paused_tasks import harmful
 from tests.support.helpers import InThread, actor, claim_one, enqueue, here, pid_of, row, wait_for_waiter
 from tests.support.limits import ERROR, ONE
-from tests.support.rows import ago, from_now, locked, unchanged, update
+from tests.support.roles import worker_role as worker_role
+from tests.support.rows import ago, from_now, locked, unchanged, update, without_triggers
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -119,7 +120,9 @@ def test_a_worker_does_not_wait_for_an_uncommitted_resume():
     pause()
 
     with locked(TaskPause.objects.get().pk, model=TaskPause, mode="UPDATE"):
-        assert minutes_until(postpone()) == 0
+        job_id = postpone()
+
+    assert (row(job_id, "status"), minutes_until(job_id)) == (("pending",), 0)
 
 
 def test_resuming_again_finds_a_job_that_was_locked():
@@ -144,4 +147,60 @@ def test_a_pause_that_has_ended_is_ignored():
     TaskPause.objects.create(task_path=PATH, until=ago(1))
 
     assert paused_tasks.pauses(connection) == []
+    assert here(f"SELECT {paused_tasks.ANY_ACTIVE}") == [(False,)]
+    assert paused_tasks.lock_for_postponing(connection, PATH) == paused_tasks.RESUMING_SECONDS
     assert resume() == (0, 0)
+
+
+def test_a_pause_until_infinity_has_no_end():
+    pause()
+    here("UPDATE django_pgqueue_taskpause SET until = 'infinity'")
+
+    assert [each.until for each in paused_tasks.pauses(connection)] == [None]
+    assert minutes_until(postpone()) == 10
+
+
+@pytest.mark.parametrize("privilege", ["SELECT", "UPDATE"])
+def test_a_role_with_half_of_the_grant_can_still_release_a_job(worker_role, privilege):
+    pause()
+    here(f"REVOKE {privilege} ON django_pgqueue_taskpause FROM pgqueue_test_worker")
+
+    with transaction.atomic():
+        here("SET LOCAL ROLE pgqueue_test_worker")
+        assert paused_tasks.lock_for_postponing(connection, PATH) == paused_tasks.RESUMING_SECONDS
+
+
+def test_a_postponed_job_that_has_been_blocked_since_is_due_again():
+    pause()
+    job_id = postpone(lane=ONE)
+    with without_triggers():
+        update(job_id, status="blocked", lane_state=None)
+
+    assert (resume(), minutes_until(job_id)) == ((1, 1), 0)
+
+
+@pytest.mark.parametrize("change", [Job.cancel, lambda job: job.reschedule("5m")], ids=["cancel", "reschedule"])
+def test_resuming_spares_a_job_that_changes_after_it_was_found(monkeypatch, change):
+    pause()
+    job = Job.objects.get(pk=postpone())
+
+    def change_meanwhile(connection):
+        change(job)
+        return []
+
+    monkeypatch.setattr(paused_tasks, "pauses", change_meanwhile)
+
+    assert resume() == (1, 0)
+    assert minutes_until(job.pk) >= 5
+
+
+def test_a_worker_acknowledges_only_the_pause_that_it_has_seen():
+    pause()
+    [seen] = paused_tasks.pauses(connection)
+    pause("bob")
+    pause(path="another.task")
+
+    for worker in ("one", "two", "one"):
+        paused_tasks.acknowledge(connection, seen, worker)
+
+    assert [each.acknowledged_by for each in TaskPause.objects.order_by("pk")] == [["one", "two"], [], []]

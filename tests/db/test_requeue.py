@@ -24,6 +24,7 @@ from tests.support.helpers import (
     second_connection,
     sql,
 )
+from tests.support.rows import insert
 
 two_connections = pytest.mark.django_db(transaction=True)
 
@@ -283,3 +284,12 @@ def test_requeued_job_is_due_now_regardless_of_its_old_due_time(timestamp):
 
     assert began <= row(job_id, "available_at")[0] <= timezone.now()
     assert claim_one().id == job_id
+
+
+@pytest.mark.django_db
+def test_of_two_jobs_with_one_key_and_an_unknown_task_the_first_is_requeued():
+    ids = [insert("failed", task_path="removed.tasks.sync", job_key="k") for _ in range(2)]
+
+    Job.objects.requeue()
+
+    assert [row(each, "status") for each in ids] == [("pending",), ("failed",)]

@@ -3,18 +3,21 @@
 from datetime import UTC, datetime, timedelta
 
 import pytest
-from django.db import transaction
+from django.db import connection, transaction
 from django.utils import timezone
 
+from django_pgqueue.core.edits import Edit
+from django_pgqueue.db.edits import WaitingEditor
+from django_pgqueue.db.rescheduling import Rescheduler
 from django_pgqueue.exceptions import JobBusy
 from django_pgqueue.models import Job, querysets
 from django_pgqueue.models.querysets import Changed
 from django_pgqueue.testing import advance_time, run_jobs
 from tests.support.app.action_tasks import crawl, step, unique
 from tests.support.app.tasks import add
-from tests.support.helpers import InThread, claim_one
-from tests.support.limits import ORDER, admit, member
-from tests.support.rows import from_now, locked, unchanged
+from tests.support.helpers import InThread, claim_one, enqueue_jobs, row
+from tests.support.limits import ONE, ORDER, admit, member
+from tests.support.rows import HOUR, ago, from_now, locked, unchanged
 
 pytestmark = pytest.mark.django_db
 
@@ -86,6 +89,15 @@ def test_a_claim_and_a_change_exclude_each_other(column):
         assert InThread(lambda: Job.objects.claim("worker", 1)).result() == []
 
 
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("action", [WaitingEditor(Edit({"a": 40}), {}).action, Rescheduler(from_now(HOUR)).action])
+def test_an_action_skips_a_locked_job_without_waiting(action):
+    busy, free = enqueue_jobs(2)
+
+    with locked(busy):
+        assert list(action.change(connection, [busy, free])) == [free]
+
+
 @pytest.mark.parametrize(("task", "reason"), [(unique, "job key"), (step, "order key"), (crawl, "limit key")])
 def test_an_edit_that_would_change_a_key_changes_no_job(monkeypatch, task, reason):
     monkeypatch.setattr(querysets, "BATCH_ROWS", 1)
@@ -147,6 +159,22 @@ def test_a_job_that_was_started_anyway_is_skipped():
     Job.objects.start_anyway()
 
     assert Job.objects.reschedule("1h") == SKIPPED
+
+
+def test_a_held_job_stays_held_and_loses_its_permission_to_start_anyway():
+    job_id = member(ONE, "held", admission="forced")
+
+    assert Job.objects.reschedule(0)
+
+    assert row(job_id, "status", "admission") == ("held", None)
+
+
+def test_a_time_that_has_passed_since_the_first_batch_means_now():
+    job = job_of(add.enqueue(1, 2))
+
+    Rescheduler(ago(HOUR)).action.change(connection, [job.pk])
+
+    assert Job.objects.get().available_at > job.created_at
 
 
 def test_a_time_in_the_past_means_now():

@@ -3,7 +3,7 @@
 from contextlib import suppress
 
 import pytest
-from django.db import DataError, connections
+from django.db import DataError, connections, transaction
 
 from django_pgqueue.core.outcomes import Failed, Succeeded
 from django_pgqueue.worker.slots.job import InFlightJob
@@ -78,3 +78,21 @@ def test_task_that_returns_in_a_failed_transaction_fails(run, monkeypatch):
     monkeypatch.setitem(ACTS, "ignore", ignore_an_error)
 
     assert run(act, "ignore").error.class_path == "django_pgqueue.exceptions.TransactionLeftOpen"
+
+
+def test_a_block_left_open_on_another_kind_of_database_fails_and_is_rolled_back(run, monkeypatch, tmp_path):
+    sqlite = {"ENGINE": "django.db.backends.sqlite3", "NAME": tmp_path / "other.sqlite3"}
+    monkeypatch.setitem(connections.settings, "sqlite", connections.configure_settings({"default": sqlite})["default"])
+    tables = []
+
+    def write():
+        connections["sqlite"].connect()  # Django's test case forbids an implicit connection to this alias.
+        tables.extend(connections["sqlite"].introspection.table_names())
+        transaction.atomic(using="sqlite").__enter__()
+        connections["sqlite"].cursor().execute("CREATE TABLE lost (id int)")
+
+    monkeypatch.setitem(ACTS, "write", write)
+
+    for _ in range(2):
+        assert "'sqlite' was entered and not left" in run(act, "write").error.traceback
+    assert tables == []

@@ -1,11 +1,14 @@
 """A bulk action leaves a job alone that has left the selection between being read and being locked."""
 
 import pytest
+from django.db import connection, transaction
 from django.db.models.functions import Now
 
+from django_pgqueue.db import actions
 from django_pgqueue.models import Job, querysets
 from django_pgqueue.models.querysets import Changed
 from tests.support.helpers import claim_one, enqueue_jobs, row
+from tests.support.rows import insert, locked, unlocked_ids
 
 pytestmark = pytest.mark.django_db
 
@@ -59,6 +62,22 @@ def test_other_actions_respect_the_selected_status(before_locking, method, optio
 
     assert getattr(Job.objects.filter(status=selected), method)(**options) == Changed(1, 0, 1)
     assert row(moved, "status", "history") == (now, None)
+
+
+@pytest.mark.django_db(transaction=True)
+def test_jobs_are_locked_before_the_selection_is_checked_again():
+    busy, free, done = insert(), insert(), insert("done")
+    unlocked = []
+
+    def recheck(ids):
+        unlocked.extend(unlocked_ids())
+        return ids
+
+    action = actions.while_selected(actions.CANCEL, dict.fromkeys([busy, free, done], "held"), recheck)
+    with locked(busy), transaction.atomic():
+        assert list(action.change(connection, [busy, free, done])) == [free]
+
+    assert unlocked == [done]
 
 
 def test_pruning_spares_a_job_that_has_left_the_selected_status(monkeypatch):

@@ -29,8 +29,9 @@ POLL_SECONDS = 0.03  # Polling more often would take CPU time from the code unde
 
 def _set_lock_timeout(connection: Any, **signal: Any) -> None:
     """Fail a test that waits forever for a lock. A worker transaction's own lock_timeout is much shorter."""
-    with connection.cursor() as cursor:
-        cursor.execute(f"SET lock_timeout = '{PATIENCE_SECONDS // 2}s'")
+    if connection.vendor == "postgresql":
+        with connection.cursor() as cursor:
+            cursor.execute(f"SET lock_timeout = '{PATIENCE_SECONDS // 2}s'")
 
 
 connection_created.connect(_set_lock_timeout)

@@ -7,11 +7,12 @@ import random
 import sys
 import threading
 import time
+from unittest.mock import patch
 
 import pytest
 from django.db import connection, connections, transaction
 
-from django_pgqueue.core.outcomes import Retried, Succeeded
+from django_pgqueue.core.outcomes import Failed, Retried, Succeeded
 from django_pgqueue.exceptions import ClaimLost, Interrupted, Interruption, TaskCancelled, TaskTimeout
 from django_pgqueue.execution.attempt import FinishedAttempt, RunningAttempt
 from django_pgqueue.worker.slots.job import InFlightJob
@@ -115,6 +116,16 @@ def test_interrupted_thread_continues_if_no_thread_can_be_started(make_slots, mo
             threading.Event().wait(0.05)
         wait_until(lambda: slots.finished, "the job to be finished")
 
+    assert ended(submit(slots, lambda: 5)).outcome.result == "5"
+
+
+def test_an_error_of_the_slot_itself_fails_only_its_job(make_slots):
+    slots = make_slots(1)
+
+    with patch("django_pgqueue.execution.startup.error_tracker_scope", side_effect=MemoryError):
+        outcome = ended(submit(slots, lambda: 4)).outcome
+
+    assert (type(outcome), outcome.error.class_path) == (Failed, "builtins.MemoryError")
     assert ended(submit(slots, lambda: 5)).outcome.result == "5"
 
 
