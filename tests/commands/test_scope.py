@@ -81,7 +81,11 @@ def populate(alias, database):
 
 def rows_of(alias, database):
     own = [model.objects.using(database).filter(backend=alias) for model in (Job, Pause, Schedule, Worker)]
-    return [list(rows.order_by("pk").values()) for rows in (*own, TaskPause.objects.using(database))]
+    return {rows.model: list(rows.order_by("pk").values()) for rows in (*own, TaskPause.objects.using(database))}
+
+
+def changed_models(before, after):
+    return {model for model in before if before[model] != after[model]}
 
 
 @pytest.mark.parametrize("second_database", ["default", "other"])
@@ -107,7 +111,9 @@ def test_a_command_stays_within_its_scope(settings, monkeypatch, second_database
             call_command(*command, *call.split(), "--backend", "second", stdout=output, stderr=StringIO())
 
     if changes:
-        reached = {alias for alias in ALIASES if rows_of(alias, databases[alias]) != before[alias]}
+        changed = {alias: changed_models(before[alias], rows_of(alias, databases[alias])) for alias in ALIASES}
+        assert changed["default"] in (set(), changed["second"])
+        reached = {alias for alias in ALIASES if changed[alias]}
     else:
         reached = {alias for alias in ALIASES if f"of-{alias}" in output.getvalue()}
     assert reached == ({*ALIASES} if name in WHOLE_DATABASE and second_database == "default" else {"second"})
