@@ -12,9 +12,12 @@ from django.core.checks import ERROR, run_checks
 
 from django_pgqueue.contrib.celery.checks import TESTED_VERSIONS, check_settings
 from django_pgqueue.monitoring.doctor import examine
+from django_pgqueue.testing import run_jobs
 from tests.support.documents import ROOT
+from tests.support.helpers import here
+from tests.support.roles import worker_role as worker_role
 
-from .helpers import TASKS
+from .helpers import TASKS, job_of
 from .project import tasks
 
 BRIDGE = ROOT / "django_pgqueue" / "contrib" / "celery"
@@ -225,3 +228,26 @@ def test_the_core_never_imports_celery_or_the_bridge():
         for module, _ in imported_names(path)
         if module.partition(".")[0] in ("celery", "billiard") or "contrib.celery" in module
     ] == []
+
+
+@pytest.mark.django_db(transaction=True)
+def test_doctor_asks_for_the_documented_grant_which_suffices(app, worker_role):
+    def findings():
+        return [problem.text for problem in examine("default") if problem.kind.endswith("W013")]
+
+    [grant] = re.findall(r"GRANT .*_celery_.* TO", (ROOT / "docs/operations/security.md").read_text())
+    here("REVOKE ALL ON django_pgqueue_celery_revocation FROM pgqueue_test_worker")
+    try:
+        here("SET ROLE pgqueue_test_worker")
+        assert "lacks SELECT, INSERT, DELETE" in findings()[0]
+
+        here(f"RESET ROLE; {grant} pgqueue_test_worker; SET ROLE pgqueue_test_worker")
+        assert findings() == []
+        app.control.revoke("revoked")
+        results = [tasks.note.apply_async([name], task_id=name) for name in ("revoked", "kept")]
+        run_jobs()
+        assert here("SELECT current_user") == [("pgqueue_test_worker",)]
+    finally:
+        here("RESET ROLE")
+
+    assert [job_of(each).status for each in results] == ["cancelled", "done"]

@@ -3,7 +3,7 @@
 import inspect
 import weakref
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from celery import Celery, Task, signals
@@ -11,8 +11,8 @@ from celery.app import defaults
 from celery.bootsteps import Step
 from celery.worker.control import Panel
 from django.apps import apps
-from django.core.checks import CheckMessage, Error, Info, Warning, register
-from django.db import DEFAULT_DB_ALIAS, DatabaseError
+from django.core.checks import CheckMessage, Error, Info, Tags, Warning, register
+from django.db import DEFAULT_DB_ALIAS, DatabaseError, connections
 from kombu import serialization
 from kombu.utils.imports import symbol_by_name
 
@@ -22,6 +22,7 @@ from .beat_import import import_periodic_tasks
 from .checks import PICKLE, PREFIX, check_settings, missing_queues, scheduler, untranslatable
 from .conf import STARTUP_SIGNALS, Options, get_options, ignored_broker_setting, is_broker, loaded_app
 from .lifecycle import is_foreign
+from .models import Revocation
 from .results import PROGRESS_HINT, database_of
 from .transactions import choice_of
 
@@ -56,6 +57,11 @@ TASK_DIFFERENCES: list[tuple[Callable[[Task], Any], str]] = [
 ]
 UNLOCKING_HOOKS = {"__call__", "after_return", "on_failure", "on_success"}
 
+MISSING_PRIVILEGES_SQL = """
+SELECT privilege FROM unnest(ARRAY['SELECT', 'INSERT', 'DELETE']) AS privilege
+ WHERE NOT has_table_privilege(to_regclass(%s), privilege)
+"""
+
 
 @register("pgqueue_doctor", deploy=True)
 def list_differences(**kwargs: Any) -> list[CheckMessage]:
@@ -73,6 +79,23 @@ def list_differences(**kwargs: Any) -> list[CheckMessage]:
     if is_broker(app) and options.schedules:
         found += _schedules(app, options)
     return [message for message in found if message not in reported]
+
+
+@register("pgqueue_doctor", Tags.database, deploy=True)
+def check_grant(databases: Sequence[str] | None = None, **kwargs: Any) -> list[CheckMessage]:
+    if not apps.is_installed("django_pgqueue.contrib.celery") or any(each.is_serious() for each in check_settings()):
+        return []
+    alias = get_options().task_backend.database
+    if alias not in (databases or ()) or connections[alias].vendor != "postgresql":
+        return []
+    table = Revocation._meta.db_table
+    with connections[alias].cursor() as cursor:
+        cursor.execute(MISSING_PRIVILEGES_SQL, [table])
+        missing = ", ".join(privilege for (privilege,) in cursor.fetchall())
+    if not missing:
+        return []
+    text = f"This database role lacks {missing} on {table}, which it needs to start and revoke Celery tasks."
+    return [Warning(text, hint="Grant that to the roles of workers and web processes.", id=f"{PREFIX}.W013")]
 
 
 def _broker(app: Celery, options: Options) -> Iterator[CheckMessage]:
