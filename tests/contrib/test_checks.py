@@ -12,7 +12,6 @@ from django.core.checks import ERROR, run_checks
 
 from django_pgqueue.contrib.celery.checks import TESTED_VERSIONS, check_settings
 from django_pgqueue.monitoring.doctor import examine
-from django_pgqueue.testing import run_jobs
 from tests.support.documents import ROOT
 from tests.support.helpers import here
 from tests.support.roles import worker_role as worker_role
@@ -231,7 +230,7 @@ def test_the_core_never_imports_celery_or_the_bridge():
 
 
 @pytest.mark.django_db(transaction=True)
-def test_doctor_asks_for_the_documented_grant_which_suffices(app, worker_role):
+def test_doctor_asks_for_the_documented_grant_which_suffices(app, worker_role, start_celery_worker):
     def findings():
         return [problem.text for problem in examine("default") if problem.kind.endswith("W013")]
 
@@ -244,10 +243,9 @@ def test_doctor_asks_for_the_documented_grant_which_suffices(app, worker_role):
         here(f"RESET ROLE; {grant} pgqueue_test_worker; SET ROLE pgqueue_test_worker")
         assert findings() == []
         app.control.revoke("revoked")
-        results = [tasks.note.apply_async([name], task_id=name) for name in ("revoked", "kept")]
-        run_jobs()
-        assert here("SELECT current_user") == [("pgqueue_test_worker",)]
     finally:
         here("RESET ROLE")
 
+    results = [tasks.note.apply_async([name], task_id=name) for name in ("revoked", "kept")]
+    assert start_celery_worker("--burst", DATABASE_URL=worker_role.url).wait() == 0
     assert [job_of(each).status for each in results] == ["cancelled", "done"]
