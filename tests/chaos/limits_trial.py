@@ -25,7 +25,7 @@ import tempfile
 import threading
 import time
 from collections import Counter
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
 from signal import SIGCONT, SIGKILL, SIGSTOP
 from types import SimpleNamespace
@@ -314,9 +314,10 @@ def run(seconds, seed, workers_count, directory, release):
         number = choice.randrange(workers_count)
         if time.monotonic() < began + seconds:
             roll = choice.random()
-            if roll < 0.7 and workers[number].children():
-                os.kill(choice.choice(workers[number].children()), SIGKILL)
-                kills += 1
+            if roll < 0.7 and (children := workers[number].children()):
+                with suppress(ProcessLookupError):
+                    os.kill(choice.choice(children), SIGKILL)
+                    kills += 1
             elif roll < 0.85:
                 workers[number].kill_all()
                 workers[number] = start_worker(directory, next(numbers), None if number else release)

@@ -169,22 +169,27 @@ def worker_class_for(environment: dict[str, str]) -> type[RunningWorker]:
     )
 
 
+def read_proc(path: str) -> str:
+    """Read a file in ``/proc``. It is empty if its process is gone, which can also happen after the file is opened."""
+    try:
+        return Path("/proc", path).read_text()
+    except (FileNotFoundError, ProcessLookupError):
+        return ""
+
+
 def children_of(pid: int) -> list[int]:
     if not HAS_PROC:
         return [int(child) for child in subprocess.run(["pgrep", "-P", str(pid)], capture_output=True).stdout.split()]
-    return [int(child) for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
+    return [int(child) for child in read_proc(f"{pid}/task/{pid}/children").split()]
 
 
 def is_alive(pid: int) -> bool:
-    try:
-        os.kill(pid, 0)
-    except ProcessLookupError:
-        return False
-    # An unreaped zombie counts as dead.
-    if not HAS_PROC:
-        state = subprocess.run(["ps", "-o", "stat=", "-p", str(pid)], capture_output=True, text=True).stdout.strip()
-        return state[:1] not in ("", "Z")
-    return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
+    """A process that has exited counts as dead, also before it is reaped (state Z) and meanwhile (X)."""
+    if HAS_PROC:
+        state = read_proc(f"{pid}/stat").rpartition(")")[2]
+    else:
+        state = subprocess.run(["ps", "-o", "stat=", "-p", str(pid)], capture_output=True, text=True).stdout
+    return state.strip()[:1] not in ("", "Z", "X")
 
 
 @contextmanager

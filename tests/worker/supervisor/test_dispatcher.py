@@ -513,10 +513,11 @@ class TestProcesses:
         wait_until(sleeping_supervisors, "it to sleep")
 
         for number in range(4):
-            children = wait_until(lambda: worker.children()[1:] and worker.children(), "two children")
-            os.kill(children[number % 2], SIGKILL)
+            wait_until(lambda: worker.children()[1:], "two children")
+            os.kill(killed := worker.children()[number % 2], SIGKILL)
             leave_mark.enqueue(f"{number}")
             wait_for_mark(f"{number}")
+            wait_until(lambda pid=killed: pid not in worker.children(), "the child to be reaped")
 
         assert worker.stop() == 0
 
