@@ -312,6 +312,9 @@ class JobActionsAdmin(ReadOnlyAdmin):
         try:
             self._change_many(request, self._parts(request, queryset, action), action, options)
         except ValueError as error:
+            if action in HAVE_FORMS:
+                form.add_error(None, str(error))
+                return self._confirmation(request, queryset, action, form, back_url)
             self.message_user(request, str(error), messages.ERROR)
         return None
 

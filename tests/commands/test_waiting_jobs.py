@@ -1,5 +1,7 @@
 """Editing and rescheduling a waiting job, with ``pgqueue`` and in the admin."""
 
+import re
+
 import pytest
 
 from django_pgqueue.models import Job
@@ -53,3 +55,19 @@ def test_the_form_explains_a_refusal(admin, action, data, message):
 
     assert message in text_of(admin.post(f"{LIST}{job_id}/{action}/", data))
     assert Job.objects.get().history is None
+
+
+@pytest.mark.parametrize("select_across", ["0", "1"])
+def test_a_refused_bulk_action_keeps_the_input_and_the_selection(admin, select_across):
+    job = Job(pk=unique.using(run_after="30m", expires="1h").enqueue(7).id)
+
+    page = run_action(admin, "reschedule", job, when="2h", select_across=select_across, confirmed="yes")
+
+    assert "Choose an earlier time" in text_of(page)
+    inputs = dict(re.findall(r'<input type="\w+" name="(\w+)" value="(\w+)"', page.content.decode()))
+    assert (inputs["when"], inputs["select_across"]) == ("2h", select_across)
+    assert not run_jobs()
+
+    admin.post(LIST, {**inputs, "when": "0"})
+
+    assert [result.args for result in run_jobs()] == [[7]]
