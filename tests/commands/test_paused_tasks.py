@@ -1,7 +1,7 @@
 """Naming the task to pause, and seeing the pause everywhere."""
 
 import pytest
-from django.core.management import CommandError
+from django.core.management import CommandError, call_command
 from django.db import connection
 
 from django_pgqueue.db import paused_tasks
@@ -143,3 +143,14 @@ def test_the_summary_does_not_deny_the_backlog_of_a_paused_task():
     paused_tasks.pause(connection, PATH, "alice")
 
     assert [each.text for each in problems("all_well")] == ["No problems found, but the jobs of paused tasks wait."]
+
+
+def test_the_health_check_lists_the_pause_in_its_columns(capsys):
+    paused_tasks.pause(connection, PATH, "alice")
+
+    with pytest.raises(SystemExit):  # There is no worker.
+        call_command("pgqueue_health")
+
+    output = capsys.readouterr().out
+    assert "ok      database    The database" in output
+    assert "ok      paused_task The task" in output

@@ -65,8 +65,9 @@ class Command(BaseCommand):
             document = {"ok": is_healthy, "checks": [check._asdict() for check in checks]}
             self.stdout.write(escaped_json(document, self.stdout))
         else:
+            width = max(9, *(len(check.name) for check in checks))
             for check in checks:
                 message = encodable(escape_line(check.message), self.stdout)
-                self.stdout.write(f"{'ok' if check.ok else 'FAILED':<7} {check.name:<9} {message}")
+                self.stdout.write(f"{'ok' if check.ok else 'FAILED':<7} {check.name:<{width}} {message}")
         if not is_healthy:
             raise SystemExit(1)
