@@ -20,7 +20,7 @@ from tests.support.app import tasks
 from tests.support.app import untidy_tasks as parts
 from tests.support.app.models import Mark
 from tests.support.helpers import here, wait_until
-from tests.support.workers import OFTEN, is_alive, wait_for_status
+from tests.support.workers import OFTEN, cancel_running, is_alive, wait_for_status
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -182,7 +182,7 @@ def test_collecting_another_job_s_cursor_does_not_wait_for_its_query(start_worke
 
     wait_for_status(parts.collect_garbage.enqueue().id, "done")
 
-    Job.objects.filter(pk=busy.id).cancel()
+    cancel_running(busy.id)
     wait_until(lambda: not parts.is_waiting(path))
 
 

@@ -160,7 +160,7 @@ class TestWaiting:
         worker = start_worker("--burst", "--grace", "3600")
         wait_for_reservations(5)
 
-        Job.objects.all().cancel()
+        wait_until(lambda: not Job.objects.all().cancel().busy)  # A heartbeat locks the rows.
 
         assert worker.wait() == 0
         assert set(Job.objects.values_list("status", flat=True)) == {"cancelled"}

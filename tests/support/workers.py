@@ -246,6 +246,11 @@ def expire_until_recovered(job_id: int | str) -> None:
     wait_until(lambda: not claim.update(lease_until=Now() - timedelta(seconds=1)), "the job to be recovered")
 
 
+def cancel_running(job_id: int | str) -> None:
+    """Cancel a running job, and try again if its worker has locked it for a heartbeat or a progress report."""
+    wait_until(lambda: Job.objects.filter(pk=job_id).cancel().running, f"job {job_id} to be cancelled")
+
+
 def wait_for_mark(note: str, count: int = 1) -> None:
     """Wait until tasks have left the mark *note* at least *count* times."""
     wait_until(lambda: Mark.objects.filter(note=note).count() >= count, f"mark {note!r}")

@@ -96,7 +96,7 @@ def test_a_running_job_shows_its_stack_and_can_be_cancelled(manage):
     for stack in (StringIO(), StringIO()):
         call_command("pgqueue", "stack", result.id, stdout=stack)
         assert stack.getvalue().count("in wait_for\n") == 1
-    Job.objects.all().cancel()
+    wait_until(lambda: not Job.objects.all().cancel().busy)  # A heartbeat locks the rows.
 
     assert finished(tasks.plain.enqueue("next")).status == "done"
     assert tasks.marks() == ["waiting", "cleaned", "next"]

@@ -16,7 +16,7 @@ from tests.support.app import process_tasks
 from tests.support.app.process_tasks import ignore_signals_and_sleep
 from tests.support.helpers import row, wait_until
 from tests.support.slots import submit
-from tests.support.workers import OFTEN, is_alive, wait_for_mark, wait_for_status
+from tests.support.workers import OFTEN, cancel_running, is_alive, wait_for_mark, wait_for_status
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -101,7 +101,7 @@ def test_a_worker_restores_signals_after_each_job_and_can_always_interrupt(start
             process_tasks.report_signals,
         )
     ]
-    cancelled = Job.objects.get(pk=ignore_signals_and_sleep.enqueue("cancelled").id)
+    cancelled = ignore_signals_and_sleep.enqueue("cancelled").id
     worker = start_worker("--concurrency", "1", "--grace", "0.2", **OFTEN).wait_ready()
     wait_for_mark("cancelled")
     wait_for_status(after, "done")
@@ -110,7 +110,7 @@ def test_a_worker_restores_signals_after_each_job_and_can_always_interrupt(start
     assert row(after, "return_value") == (state,)
     assert row(failed, "status", "last_error") == ("failed", "builtins.KeyboardInterrupt")
 
-    cancelled.cancel()
+    cancel_running(cancelled)
 
     wait_for_mark("cancelled ended")
     wait_until(lambda: not is_alive(state["pid"]), "the child to be replaced")
@@ -131,13 +131,13 @@ def test_stacks_progress_and_timeouts_work_after_a_task_has_replaced_every_handl
     worker = start_worker("--concurrency", "1").wait_ready()
     wait_for_mark("busy")
     assert "C code has held the GIL" in wait_until(lambda: "GIL" in (stack := busy.stack()) and stack)
-    busy.cancel()
+    cancel_running(busy.pk)
     worker.signal_child(signal.SIGKILL)
 
     sleeping = Job.objects.get(pk=process_tasks.report_progress_and_sleep.enqueue().id)
     wait_until(lambda: row(sleeping.pk, "progress") == ({"done": 2, "total": 3, "message": "second"},))
     assert sleeping.stack().strip().endswith("time.sleep(3_600)")
-    sleeping.cancel()
+    cancel_running(sleeping.pk)
 
     timed = ignore_signals_and_sleep.using(timeout=1).enqueue("timed").id
     wait_for_status(timed, "failed")

@@ -8,7 +8,7 @@ import time
 import pytest
 
 from django_pgqueue.exceptions import TaskCancelled, TaskTimeout
-from django_pgqueue.models import Job, JobAttempt
+from django_pgqueue.models import JobAttempt
 from django_pgqueue.worker.supervisor.supervisor import MIN_DRAINING_SUSPECTS
 from tests.support.app import hung_tasks
 from tests.support.app import long_tasks as tasks
@@ -26,6 +26,7 @@ from tests.support.workers import (
     OFTEN,
     RECOVERING,
     barrier,
+    cancel_running,
     expire_until_recovered,
     take_over,
     wait_for_mark,
@@ -134,7 +135,7 @@ class TestInterruption:
         worker = start_worker("--concurrency", "1", **OFTEN).wait_ready()
         wait_for_mark("unwanted")
 
-        assert Job.objects.filter(pk=int(unwanted.id)).cancel().changed == 1
+        cancel_running(unwanted.id)
 
         wait_for_mark("unwanted: TaskCancelled")
         leave_mark.enqueue("next")
@@ -202,7 +203,7 @@ class TestLocks:
             healthy = mark_and_wait_for.enqueue("healthy", 62)
             wait_for_mark("healthy")
 
-            Job.objects.filter(pk=int(interrupted.id)).cancel()
+            cancel_running(interrupted.id)
             worker.wait_for_log(rf"Child {first} stopped claiming because .*; starting a replacement")
             for _ in range(4):
                 wait_for_status(use_shared_queue.enqueue("later").id, "done")
