@@ -9,9 +9,10 @@ from celery.exceptions import ChordError
 from django.db.models.functions import Now
 
 from django_pgqueue import registry
+from django_pgqueue.contrib.celery import revocation
 from django_pgqueue.models import Job, Worker
 from django_pgqueue.testing import run_jobs
-from tests.support.helpers import claim_one, here
+from tests.support.helpers import claim_one, here, second_connection
 
 from .helpers import TASKS, job_of, marks, run_all
 from .project import tasks
@@ -98,6 +99,34 @@ def test_only_terminate_stops_a_running_task_with_a_revoked_stamp(app, terminate
     app.control.revoke_by_stamped_headers({"tenant": "a"}, terminate=terminate)
 
     assert [job_of(each).status for each in results] == [status, "running"]
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("by_stamp", [False, True])
+@pytest.mark.parametrize("stays_locked", [False, True])
+def test_terminate_waits_for_a_heartbeat_and_reports_a_longer_lock(app, monkeypatch, caplog, by_stamp, stays_locked):
+    result = tasks.note.si("a").stamp(tenant="a").delay()
+    claim_one()
+    cancel = revocation._cancel
+
+    def cancel_and_unlock(targets):
+        cancelled = cancel(targets)
+        other.connection.rollback()
+        return cancelled
+
+    if not stays_locked:
+        monkeypatch.setattr(revocation, "_cancel", cancel_and_unlock)
+    with second_connection() as other:
+        other.connection.execute("BEGIN; UPDATE django_pgqueue_job SET lease_until = lease_until")
+        if by_stamp:
+            app.control.revoke_by_stamped_headers({"tenant": "a"}, terminate=True)
+        else:
+            result.revoke(terminate=True)
+
+    assert (job_of(result).status, result.state) == (
+        ("running", "PENDING") if stays_locked else ("cancelled", "REVOKED")
+    )
+    assert (f"Job {job_of(result).pk} was not terminated" in caplog.text) == stays_locked
 
 
 def test_ping_is_answered_for_each_host_with_a_live_worker(app):

@@ -5,6 +5,8 @@ A waiting job is cancelled at once. For any other task a `Revocation` is stored,
 start a task. The process that cancels a job also tells Celery, so that results, chords and signals follow.
 """
 
+import logging
+import time
 from collections.abc import Iterable, Mapping
 from datetime import timedelta
 from typing import Any
@@ -22,7 +24,10 @@ from . import jobs
 from .conf import Options, get_app
 from .models import Revocation
 
+logger = logging.getLogger("django_pgqueue")
+
 KEPT = timedelta(days=30)
+TERMINATE_RETRY_SECONDS = (0.02, 0.08, 0.4)
 NOT_STARTED = (states.PENDING, states.RECEIVED, states.RETRY)
 
 
@@ -30,7 +35,7 @@ def revoke_ids(celery_ids: Iterable[Any], options: Options, *, terminate: bool) 
     """Revoke the tasks with these ids. Interrupt those that are running only if *terminate* is true."""
     ids = set(map(str, celery_ids))
     targets = jobs.with_ids(ids, options, *(jobs.LIVE if terminate else jobs.WAITING))
-    rest = ids - _cancel(targets)
+    rest = ids - (_terminate(targets) if terminate else _cancel(targets))
     _store([Revocation(value=celery_id) for celery_id in rest], options)
     backend = get_app().backend
     if rest and not isinstance(backend, DisabledBackend):
@@ -47,7 +52,7 @@ def revoke_stamps(stamps: Mapping[str, Any], options: Options, *, terminate: boo
     if terminate:
         running = jobs.celery_jobs(options, "running")
         ids = [job.pk for job in running if (request := jobs.request_of(job)) and pairs & _pairs(request.stamps)]
-        _cancel(running.filter(pk__in=ids))
+        _terminate(running.filter(pk__in=ids))
 
 
 # This condition is part of the statement that starts a task, and is rarely true.
@@ -76,6 +81,20 @@ def pending_ids(options: Options) -> list[str]:
     """Return the ids that are revoked and have not been sent yet. The job of any other is cancelled."""
     recent = _revocations(options).filter(stamp="", revoked_at__gt=Now() - timedelta(seconds=REVOKE_EXPIRES))
     return list(recent.order_by("pk").values_list("value", flat=True))
+
+
+def _terminate(targets: Any) -> set[str]:
+    """Like `_cancel`, but retry running jobs: each heartbeat locks them, and a stored revocation won't stop them."""
+    cancelled = _cancel(targets)
+    running = targets.filter(status="running")
+    for seconds in TERMINATE_RETRY_SECONDS:
+        if not running.exists():
+            return cancelled
+        time.sleep(seconds)
+        cancelled |= _cancel(running)
+    for job_id in running.values_list("pk", flat=True):
+        logger.warning("Job %s was not terminated, because another transaction has locked it. Revoke it again.", job_id)
+    return cancelled
 
 
 def _cancel(targets: Any) -> set[str]:
