@@ -19,6 +19,7 @@ class Wakeup:
     def __init__(self) -> None:
         self._reader, self.writer = system.create_pipe()
         self.close = weakref.finalize(self, _close, self._reader, self.writer)
+        self.close.atexit = False  # Threads and signal handlers still write to the pipe while exit hooks run.
 
     def wake(self) -> None:
         if self.close.alive:

@@ -3,6 +3,8 @@
 import fcntl
 import os
 import resource
+import subprocess
+import sys
 import threading
 from contextlib import suppress
 
@@ -11,6 +13,7 @@ import pytest
 from django_pgqueue.worker.child.supervisor_link import WakePipe
 from django_pgqueue.worker.ipc.protocol import SCAN, WAKE
 from django_pgqueue.worker.ipc.wakeup import Wakeup
+from tests.support.documents import ROOT
 
 
 @pytest.fixture
@@ -69,6 +72,25 @@ def test_high_descriptor_numbers_work(pipe):
     finally:
         os.close(beyond_select)
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+
+
+WAKES_DURING_EXIT = """
+import atexit, os
+
+atexit.register(lambda: print(os.write(wakeup.writer, b"!")))  # The first hook runs last.
+
+from django_pgqueue.worker.ipc.wakeup import Wakeup
+
+wakeup = Wakeup()
+"""
+
+
+@pytest.mark.system
+def test_the_pipe_stays_open_during_exit_hooks():
+    """A command of the supervisor or a signal can arrive at any time."""
+    result = subprocess.run([sys.executable, "-c", WAKES_DURING_EXIT], cwd=ROOT, capture_output=True, text=True)
+
+    assert (result.stderr, result.stdout) == ("", "1\n")
 
 
 def test_supervisor_messages_are_read_once(pipe):
