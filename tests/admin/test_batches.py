@@ -1,5 +1,6 @@
 """Every bulk action gives the same result in one batch as across the boundaries of batches and slices."""
 
+from contextlib import nullcontext
 from datetime import timedelta
 
 import pytest
@@ -79,3 +80,20 @@ def test_the_size_of_a_batch_makes_no_difference(admin, monkeypatch, run, name, 
 
     assert (run(admin, name, options), state()) == expected
     assert expected[0] and (state() == before) == (run is as_a_dry_run)
+
+
+@pytest.mark.parametrize("run", [in_python, on_a_slice, in_the_admin])
+@pytest.mark.parametrize("expiring", [0, 19])
+def test_a_refusal_in_one_batch_leaves_the_others_unchanged(admin, monkeypatch, run, expiring):
+    for number in range(20):
+        variadic.using(expires="1d" if number == expiring else "9d").enqueue(number)
+    before = state()
+    monkeypatch.setattr(querysets, "BATCH_ROWS", 3)
+    monkeypatch.setattr(slices, "SLICE_ROWS", 7)
+
+    with nullcontext() if run is in_the_admin else pytest.raises(ValueError, match="expires at"):
+        run(admin, "reschedule", {"when": "3d"})
+    assert state() == before
+
+    run(admin, "reschedule", {"when": "3h"})
+    assert {hours for hours, *_ in state()} == {3}

@@ -4,16 +4,17 @@ import pytest
 from django.core.management import CommandError, call_command
 from django.db import connection
 
+from django_pgqueue.core.outcomes import Postponed
 from django_pgqueue.db import paused_tasks
 from django_pgqueue.management.subcommands import paused_tasks as subcommand
 from django_pgqueue.models import Job, TaskPause, Worker
 from django_pgqueue.monitoring.prometheus import StatsCollector
 from tests.support.admin_pages import LIST, OVERVIEW, make_job, messages_of, page_of, text_of
 from tests.support.app.paused_tasks import harmful
-from tests.support.helpers import backend, enqueue, here
+from tests.support.helpers import backend, claim_one, enqueue, here
 from tests.support.monitoring import append, problems, register_fake_worker
 from tests.support.roles import worker_role as worker_role
-from tests.support.rows import ago
+from tests.support.rows import ago, locked
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("in_english")]
 
@@ -58,6 +59,18 @@ def test_a_pause_from_before_a_rename_is_resumed_by_either_name(pgqueue, name):
     pgqueue("resume-task", name, "--everybody")
 
     assert paused_paths() == []
+
+
+def test_resuming_again_succeeds_while_it_finds_jobs(pgqueue):
+    job_id = enqueue(task_path=PATH)
+    pgqueue("pause-task", PATH)
+    Job.objects.settle([Postponed(claim_one().claim, task_path=PATH)])
+
+    with locked(job_id):
+        assert "0 postponed job(s) are due again." in pgqueue("resume-task", PATH)
+    assert "1 postponed job(s) are due again." in pgqueue("resume-task", PATH)
+    with pytest.raises(CommandError, match="has not paused"):
+        pgqueue("resume-task", PATH)
 
 
 def test_a_worker_that_does_not_acknowledge_is_named(pgqueue, monkeypatch):

@@ -285,6 +285,17 @@ def test_an_expired_job_is_shown_as_expired_and_stays_cancelled_in_json(pgqueue)
     assert pgqueue("prune", "--status", "expired", "--older-than", "1s") == "1 expired job(s) deleted.\n"
 
 
+@pytest.mark.parametrize(("other", "kept"), [("done", "cancelled"), ("cancelled", "done")])
+def test_pruning_tells_expired_jobs_from_cancelled_ones(pgqueue, other, kept):
+    make_job("cancelled", cancel_reason="expired", expires_at=NOON)
+    jobs = {status: make_job(status) for status in ("done", "cancelled")}
+
+    output = pgqueue("prune", "--status", f"expired,{other}", "--older-than", "1s")
+
+    assert output == f"1 expired job(s) deleted.\n1 {other} job(s) deleted.\n"
+    assert Job.objects.get() == jobs[kept]
+
+
 def test_progress_metadata_and_log_lines_are_shown(pgqueue):
     progress = {"done": 30, "total": 120, "message": "Importing"}
     job = make_job("running", progress=progress, metadata={"tenant": "acme", "_private": "hidden"})

@@ -9,6 +9,7 @@ import pytest
 from celery import bootsteps, signals
 from celery.worker.control import Panel
 from django.core.checks import ERROR, run_checks
+from django.db import connection
 
 from django_pgqueue.contrib.celery.checks import TESTED_VERSIONS, check_settings
 from django_pgqueue.monitoring.doctor import examine
@@ -249,3 +250,20 @@ def test_doctor_asks_for_the_documented_grant_which_suffices(app, worker_role, s
     results = [tasks.note.apply_async([name], task_id=name) for name in ("revoked", "kept")]
     assert start_celery_worker("--burst", DATABASE_URL=worker_role.url).wait() == 0
     assert [job_of(each).status for each in results] == ["cancelled", "done"]
+
+
+@pytest.mark.django_db
+@pytest.mark.parametrize("reason", ["not installed", "bad settings", "no database", "other database", "other vendor"])
+def test_the_grant_is_checked_only_where_it_applies(settings, monkeypatch, django_assert_num_queries, reason):
+    from django_pgqueue.contrib.celery.doctor import check_grant
+
+    databases = {"no database": None, "other database": ["other"]}.get(reason, ["default"])
+    if reason == "not installed":
+        settings.INSTALLED_APPS = [name for name in settings.INSTALLED_APPS if name != "django_pgqueue.contrib.celery"]
+    elif reason == "bad settings":
+        settings.PGQUEUE_CELERY_APP = "nowhere.app"
+    elif reason == "other vendor":
+        monkeypatch.setattr(connection, "vendor", "sqlite")
+
+    with django_assert_num_queries(0):
+        assert check_grant(databases) == []

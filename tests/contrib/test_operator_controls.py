@@ -4,7 +4,7 @@ import pytest
 from django.core.management import call_command
 
 from django_pgqueue.models import Job, querysets
-from django_pgqueue.testing import run_jobs
+from django_pgqueue.testing import advance_time, run_jobs
 from tests.support.helpers import claim_one
 
 from .project import tasks
@@ -33,6 +33,18 @@ def test_a_waiting_call_is_corrected_within_its_expiry():
     Job.objects.reschedule(0)
 
     assert [result.return_value for result in run_jobs()] == [42]
+
+
+@pytest.mark.django_db
+def test_a_requeued_call_can_be_rescheduled_past_its_former_expiry():
+    tasks.add.apply_async([1, "2"], expires=3_600)
+    run_jobs()
+    Job.objects.edit_and_requeue({"y": 2})
+
+    Job.objects.reschedule("2h")
+
+    assert list(run_jobs()) == []
+    assert [result.return_value for result in advance_time("2h")] == [3]
 
 
 @pytest.mark.django_db

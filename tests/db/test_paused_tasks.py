@@ -87,6 +87,18 @@ def test_jobs_wait_for_the_last_of_several_pauses():
     assert not TaskPause.objects.exists()
 
 
+@pytest.mark.parametrize("first", [0, 120, 300, None])
+@pytest.mark.parametrize(("second", "minutes"), [(180, 3), (None, 10)])
+def test_nothing_remains_of_a_replaced_pause(first, second, minutes):
+    paused_tasks.pause(connection, PATH, "alice", "first", first)
+    TaskPause.objects.update(paused_at=ago(3_600), acknowledged_by=["worker"])
+
+    pause(seconds=second)
+
+    assert minutes_until(postpone()) == minutes
+    assert TaskPause.objects.values_list("note", "acknowledged_by").get(paused_at__gt=ago(600)) == ("", [])
+
+
 def test_a_replaced_pause_keeps_its_jobs():
     pause()
     job_id = postpone()

@@ -1,6 +1,7 @@
 """``edit()`` changes only a waiting job's arguments, and ``reschedule()`` only its time."""
 
 from datetime import UTC, datetime, timedelta
+from decimal import Decimal
 
 import pytest
 from django.db import connection, transaction
@@ -14,6 +15,7 @@ from django_pgqueue.models import Job, querysets
 from django_pgqueue.models.querysets import Changed
 from django_pgqueue.testing import advance_time, run_jobs
 from tests.support.app.action_tasks import crawl, step, unique
+from tests.support.app.command_tasks import invoice
 from tests.support.app.tasks import add
 from tests.support.helpers import InThread, claim_one, enqueue_jobs, row
 from tests.support.limits import ONE, ORDER, admit, member
@@ -64,6 +66,18 @@ def test_the_job_runs_at_its_new_time_with_its_new_arguments():
     assert [result.return_value for result in advance_time("10m")] == [42]
     edit, reschedule = Job.objects.get().history_entries
     assert edit.old_call == ([1, 2], {}) and reschedule.description.startswith("Rescheduled from 20")
+
+
+@pytest.mark.parametrize(("old", "new"), [("1.5", Decimal("2.5")), (Decimal("1.5"), None), (Decimal(1), timedelta(2))])
+@pytest.mark.parametrize("method", ["edit", "edit_and_requeue"])
+def test_the_task_gets_the_types_of_its_new_arguments(method, old, new):
+    job = job_of(invoice.enqueue(old, amount=old))
+    if method == "edit_and_requeue":
+        job.cancel()
+
+    getattr(job, method)({"customer": new, "amount": new})
+
+    assert run_jobs()[0].return_value.startswith(f"({new!r}, {new!r},")
 
 
 @pytest.mark.parametrize("column", ACTIONS)

@@ -1,13 +1,17 @@
 """The progress writer for executors without a control loop."""
 
 import threading
+from contextlib import closing
+from unittest import mock
 
+import psycopg
 import pytest
 
 from django_pgqueue.core.job_result import Progress
 from django_pgqueue.execution import progress
 from django_pgqueue.execution.progress import ProgressWriter
 from tests.support.helpers import claim_one, enqueue, row, wait_until
+from tests.support.rows import locked
 from tests.support.workers import take_over
 
 
@@ -31,6 +35,24 @@ def test_a_thread_stores_each_latest_value(monkeypatch):
 
     writer.close()
     assert "pgqueue-progress" not in [thread.name for thread in threading.enumerate()]
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("error", [None, psycopg.OperationalError], ids=["locked", "unavailable"])
+def test_a_value_that_could_not_be_stored_is_retried(monkeypatch, error):
+    store = mock.Mock(wraps=progress.store_unlocked_progress, side_effect=error)
+    monkeypatch.setattr(progress, "store_unlocked_progress", store)
+    monkeypatch.setattr(progress, "INTERVAL_SECONDS", 0.01)
+    writer, job_id = writer_and_id()
+
+    with closing(writer):
+        with locked(job_id):
+            writer.report(Progress(1, 2, ""))
+            wait_until(lambda: store.call_count > 1)
+            assert stored(job_id) is None
+        store.side_effect = None
+
+        wait_until(lambda: stored(job_id) == 1)
 
 
 @pytest.mark.django_db(transaction=True)

@@ -88,11 +88,14 @@ def test_the_project_s_filters_see_each_record_once(mail):
     assert mail.subjects == [f"ERROR: Task id={MAX_EMAILS} path=a state=FAILED"]
 
 
-def test_a_failure_is_logged_and_does_not_count(mail, caplog):
-    mail.on_send = lambda: 1 / 0
+@pytest.mark.parametrize("count", [MAX_EMAILS, 3 * MAX_EMAILS])
+def test_a_failure_is_logged_and_does_not_count(mail, caplog, count):
+    all_are_logged = threading.Event()
+    mail.on_send = lambda: (all_are_logged.wait(PATIENCE_SECONDS), 1 / 0)
 
     with sending_in_background(lambda: True):
-        log_dead_letters("a", MAX_EMAILS)
+        log_dead_letters("a", count)
+        all_are_logged.set()
         wait_until(lambda: caplog.text.count("Could not send the email about a dead letter: Zero") == MAX_EMAILS)
         mail.on_send = lambda: None
         log_dead_letters("a")

@@ -5,6 +5,7 @@ from django.db import connection
 
 from django_pgqueue import Unavailable
 from django_pgqueue.compat import task_backends
+from django_pgqueue.core.queues import Queues
 from django_pgqueue.db import paused_queues
 from django_pgqueue.models import Job, JobAttempt, Pause
 from django_pgqueue.monitoring import health
@@ -85,6 +86,17 @@ def test_only_one_child_claims_a_probe(make_driver, mails):
         poll_and_claim(driver)
 
     assert [driver.ids_in_flight for driver in drivers] == [{mails[0]}, set(), set()]
+
+
+def test_a_worker_for_other_queues_leaves_the_probe(make_driver, mails):
+    begin_outage()
+    make_probe_due()
+    drivers = [make_driver(queues=Queues((name,))) for name in ("default", "email")]
+
+    for driver in drivers:
+        poll_and_claim(driver)
+
+    assert [driver.ids_in_flight for driver in drivers] == [set(), {mails[0]}]
 
 
 def test_a_probe_that_is_being_taken_is_neither_taken_again_nor_waited_for():
