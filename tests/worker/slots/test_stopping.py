@@ -4,6 +4,7 @@ import asyncio
 import subprocess
 import threading
 import time
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -111,6 +112,24 @@ def time_out(job):
 @pytest.fixture(autouse=True)
 def _a_slow_loop_is_not_taken_for_a_blocked_one(monkeypatch):
     monkeypatch.setattr(nested_loop, "CANCEL_SECONDS", PATIENCE_SECONDS)
+
+
+@pytest.fixture(autouse=True)
+def _close_programs(monkeypatch):
+    """Clean up the programs of interrupted tasks. Otherwise a later test gets their ResourceWarning."""
+    started = weakref.WeakSet()  # A slot spares a program that something else refers to.
+    start = subprocess.Popen.__init__
+
+    def start_and_remember(program, *args, **kwargs):
+        start(program, *args, **kwargs)
+        started.add(program)
+
+    monkeypatch.setattr(subprocess.Popen, "__init__", start_and_remember)
+    yield
+    for program in started:
+        program.kill()  # This also collects the exit code of a program that has ended.
+        if program.stdout:
+            program.stdout.close()
 
 
 def wait_for_lock():
