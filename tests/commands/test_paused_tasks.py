@@ -1,14 +1,20 @@
 """Naming the task to pause, and seeing the pause everywhere."""
 
+import json
+import time
+from types import SimpleNamespace
+
 import pytest
+from django.contrib.auth.models import Permission, User
 from django.core.management import CommandError, call_command
-from django.db import connection
+from django.db import connection, connections
 
 from django_pgqueue.core.outcomes import Postponed
 from django_pgqueue.db import paused_tasks
 from django_pgqueue.management.subcommands import paused_tasks as subcommand
 from django_pgqueue.models import Job, TaskPause, Worker
 from django_pgqueue.monitoring.prometheus import StatsCollector
+from django_pgqueue.monitoring.wait_reasons import task_pause
 from tests.support.admin_pages import LIST, OVERVIEW, make_job, messages_of, page_of, text_of
 from tests.support.app.paused_tasks import harmful
 from tests.support.helpers import backend, claim_one, enqueue, here
@@ -20,6 +26,7 @@ pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("
 
 PATH = harmful.module_path
 FORMER = PATH.replace("harmful", "former_name")
+OTHER = "another.task"
 
 
 def paused_paths():
@@ -61,6 +68,77 @@ def test_a_pause_from_before_a_rename_is_resumed_by_either_name(pgqueue, name):
     assert paused_paths() == []
 
 
+@pytest.mark.parametrize("paused", [PATH, FORMER])
+@pytest.mark.parametrize("name", [PATH, FORMER, "harmful"])
+def test_resuming_leaves_other_tasks_paused(pgqueue, paused, name):
+    for path in (paused, OTHER):
+        paused_tasks.pause(connection, path, "alice")
+
+    pgqueue("resume-task", name, "--everybody")
+    with pytest.raises(CommandError, match="has not paused") as refusal:
+        pgqueue("resume-task", name, "--everybody")
+
+    assert paused_paths() == [OTHER]
+    assert OTHER not in str(refusal.value)
+
+
+@pytest.mark.parametrize("subcommand", ["pause-task", "resume-task"])
+def test_an_ambiguous_name_is_refused(pgqueue, subcommand):
+    paths = ["audio.tasks.transcode", "video.tasks.transcode"]
+    for path in paths:
+        enqueue(task_path=path)
+        pgqueue("pause-task", path)
+
+    with pytest.raises(CommandError, match=f"Specify one of: {', '.join(paths)}"):
+        pgqueue(subcommand, "transcode")
+
+    assert sorted(paused_paths()) == paths
+
+
+def test_only_the_jobs_that_keep_running_are_counted(pgqueue, monkeypatch):
+    make_job("running", task_path=FORMER), make_job("running"), make_job("done", task_path=PATH)
+    passing = Job.objects.filter(pk=make_job("running", task_path=PATH).pk)
+    clock = SimpleNamespace(monotonic=time.monotonic, sleep=lambda seconds: passing.update(claim_version=7))
+    monkeypatch.setattr(subcommand, "time", clock)
+
+    output = pgqueue("pause-task", "harmful", "--note", "wrong prices")
+
+    assert "1 of its jobs is still running" in output and "wrong prices" in output
+
+
+def test_each_task_needs_its_own_acknowledgement(pgqueue, admin):
+    register_fake_worker("host-a")
+    paused_tasks.pause(connection, OTHER, "alice")
+    paused_tasks.acknowledge(connection, paused_tasks.pauses(connection)[0], "host-a")
+    paused_tasks.pause(connection, PATH, "alice")
+
+    listed = {each["task_path"]: each["unacknowledged_by"] for each in json.loads(pgqueue("pause-task", "--json"))}
+    shown = admin.get(f"{LIST}tasks/").context["paused_tasks"]
+
+    assert listed == {PATH: ["host-a"], OTHER: []}
+    assert [path for path, sentences in shown.items() if "host-a" in sentences[-1]] == [PATH]
+
+
+@pytest.mark.parametrize(("pause_age", "worker_age", "count"), [(600, 600, 1), (-600, 600, 0), (600, -600, 0)])
+def test_a_worker_has_time_to_acknowledge(pause_age, worker_age, count):
+    """A negative age is new however slowly the test runs."""
+    register_fake_worker()
+    paused_tasks.pause(connection, PATH, "alice")
+    TaskPause.objects.update(paused_at=ago(pause_age))
+    Worker.objects.update(started_at=ago(worker_age))
+
+    assert len(problems("ignored_pause")) == count
+
+
+@pytest.mark.django_db(databases=["default", "other"])
+def test_a_pause_explains_only_the_waiting_jobs_of_its_database():
+    paused_tasks.pause(connections["other"], PATH, "alice")
+
+    assert task_pause(make_job("pending", using="other", task_path=PATH))
+    assert not task_pause(make_job("held", using="other", task_path=PATH))
+    assert not task_pause(make_job("pending", task_path=PATH))
+
+
 def test_resuming_again_succeeds_while_it_finds_jobs(pgqueue):
     job_id = enqueue(task_path=PATH)
     pgqueue("pause-task", PATH)
@@ -98,6 +176,17 @@ def test_pausing_a_queue_with_the_name_of_a_task_names_the_other_command(pgqueue
     assert f"pgqueue pause-task {PATH}" in pgqueue.errors
 
 
+@pytest.mark.parametrize("is_declared", [True, False])
+def test_a_real_queue_may_have_the_name_of_a_task(pgqueue, settings, is_declared):
+    settings.TASKS = {"default": backend("default", "harmful") if is_declared else backend()}
+    if not is_declared:
+        enqueue(queue_name="harmful")
+
+    pgqueue("pause", "harmful")
+
+    assert pgqueue.errors == ""
+
+
 def test_a_pause_appears_everywhere_but_not_as_a_queue(pgqueue, admin):
     job = make_job(task_path=FORMER)
     append(task_path=PATH, done=1)
@@ -121,6 +210,27 @@ def test_the_admin_refuses_bad_input(admin, data):
     assert paused_paths() == []
 
 
+def test_the_admin_resumes_only_a_paused_task_that_is_posted(admin):
+    url = f"{LIST}tasks/resume/"
+    for path in (PATH, OTHER):
+        paused_tasks.pause(connection, path, "alice")
+
+    assert admin.get(url, {"task": OTHER}).status_code == 405
+    replies = [messages_of(admin.post(url, {"task": PATH}, follow=True))[0][1] for _ in range(2)]
+
+    assert replies == ["The task was resumed.", "This task is not paused."]
+    assert paused_paths() == [OTHER]
+
+
+@pytest.mark.parametrize("view", ["pause", "resume"])
+def test_the_admin_requires_the_permission_to_view_jobs(client, view):
+    user = User.objects.create_user("staff", is_staff=True)
+    user.user_permissions.set(Permission.objects.filter(codename="pause_queue"))
+    client.force_login(user)
+
+    assert client.post(f"{LIST}tasks/{view}/", {"task": PATH}).status_code == 403
+
+
 def test_the_grants_of_earlier_releases_suffice_for_everything_else(pgqueue, admin, worker_role):
     job = make_job()
     here(f"REVOKE ALL ON django_pgqueue_taskpause FROM {worker_role.name}; SET ROLE {worker_role.name}")
@@ -128,7 +238,9 @@ def test_the_grants_of_earlier_releases_suffice_for_everything_else(pgqueue, adm
         assert {admin.get(page).status_code for page in (OVERVIEW, LIST, f"{LIST}tasks/", page_of(job))} == {200}
         assert list(StatsCollector().collect())
         assert "cannot see paused tasks" in pgqueue("doctor", code=None)
-        assert "grant access" in messages_of(admin.get(f"{LIST}tasks/pause/", follow=True))[0][1]
+        for view in ("pause", "resume"):
+            [(_, message)] = messages_of(admin.post(f"{LIST}tasks/{view}/", {"task": PATH}, follow=True))
+            assert "grant access" in message
         with pytest.raises(CommandError, match="django_pgqueue_taskpause"):
             pgqueue("pause-task")
     finally:
@@ -139,6 +251,7 @@ def test_the_grants_of_earlier_releases_suffice_for_everything_else(pgqueue, adm
     ("call", "message"),
     [
         ("pause-task --for 2h", "Specify the task"),
+        ("pause-task --note why", "Specify the task"),
         ("pause-task harmful --for 0", "more than 0"),
         ("resume harmful", "use resume-task"),
     ],

@@ -23,6 +23,16 @@ def test_the_released_edit_leaves_waiting_jobs_to_the_new_command(pgqueue):
     assert [result.args for result in run_jobs()] == [[7, "56789"]]
 
 
+def test_the_type_of_a_new_value_comes_from_a_job_that_is_edited(pgqueue):
+    unique.enqueue(6, 1234)
+    run_jobs()
+    unique.enqueue(7, "01234")
+
+    pgqueue("edit-waiting", *Job.objects.values_list("pk", flat=True), "--set", "note=56789", code=1)
+
+    assert [result.args for result in run_jobs()] == [[7, "56789"]]
+
+
 def test_a_job_in_its_order_is_skipped_with_the_reason(pgqueue, admin):
     job_id = step.enqueue("a").id
 

@@ -36,6 +36,16 @@ def test_a_waiting_call_is_corrected_within_its_expiry():
 
 
 @pytest.mark.django_db
+def test_a_call_without_an_expiry_can_be_rescheduled():
+    tasks.add.delay(1, 2)
+
+    Job.objects.reschedule("2h")
+
+    assert list(run_jobs()) == []
+    assert [result.return_value for result in advance_time("2h")] == [3]
+
+
+@pytest.mark.django_db
 def test_a_requeued_call_can_be_rescheduled_past_its_former_expiry():
     tasks.add.apply_async([1, "2"], expires=3_600)
     run_jobs()

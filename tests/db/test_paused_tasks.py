@@ -75,6 +75,20 @@ def test_resuming_makes_only_the_postponed_jobs_due(monkeypatch):
     assert {job.id for job in Job.objects.claim("worker", 20)} == {*postponed}
 
 
+def test_each_job_of_a_batch_waits_for_the_pause_of_its_own_task():
+    ids, outcomes = [], []
+    for path, seconds in ((PATH, 120), ("another.task", 1e15)):
+        pause(path=path, seconds=seconds)
+        ids.append(enqueue(task_path=path))
+        outcomes.append(Postponed(claim_one().claim, task_path=path))
+
+    Job.objects.settle(outcomes)
+    assert list(map(minutes_until, ids)) == [2, 10]
+
+    resume()
+    assert list(map(minutes_until, ids)) == [0, 10]
+
+
 def test_jobs_wait_for_the_last_of_several_pauses():
     pause("alice")
     pause("bob")

@@ -191,6 +191,39 @@ def test_a_time_that_has_passed_since_the_first_batch_means_now():
     assert Job.objects.get().available_at > job.created_at
 
 
+def test_a_time_in_the_past_is_too_late_for_an_expired_job(settings):
+    settings.TIME_ZONE = "UTC"
+    add.enqueue(1, 2)
+    Job.objects.update(expires_at=datetime(2002, 3, 4, tzinfo=UTC))
+
+    with pytest.raises(ValueError, match="expires at 2002-03-04"):
+        Job.objects.reschedule("2001-01-01")
+
+
+@pytest.mark.parametrize("metadata", [{"tenant": 7}, [7]])
+def test_metadata_is_no_expiry_for_a_native_task(metadata):
+    add.enqueue(1, 2)
+    Job.objects.update(metadata=metadata)
+
+    assert Job.objects.reschedule("2h") == Changed(1, 0, 0)
+
+
+def test_digits_are_seconds_even_if_they_could_be_a_date():
+    add.enqueue(1, 2)
+
+    Job.objects.reschedule("20010101")
+
+    assert (Job.objects.get().available_at - timezone.now()).days == timedelta(seconds=20_010_101).days
+
+
+def test_the_latest_time_does_not_overflow():
+    add.enqueue(1, 2)
+
+    Job.objects.reschedule("9999-12-31 23:59-12:00")
+
+    assert Job.objects.get().available_at.year > 9000
+
+
 def test_a_time_in_the_past_means_now():
     add.using(run_after="1d").enqueue(1, 2)
 
