@@ -200,10 +200,9 @@ def test_a_time_in_the_past_is_too_late_for_an_expired_job(settings):
         Job.objects.reschedule("2001-01-01")
 
 
-@pytest.mark.parametrize("metadata", [{"tenant": 7}, [7]])
-def test_metadata_is_no_expiry_for_a_native_task(metadata):
+def test_a_task_source_need_not_define_an_expiry():
     add.enqueue(1, 2)
-    Job.objects.update(metadata=metadata)
+    Job.objects.update(task_path="elsewhere:add", metadata={"tenant": 7})
 
     assert Job.objects.reschedule("2h") == Changed(1, 0, 0)
 

@@ -1,0 +1,29 @@
+"""The functions for task sources, in situations that the Celery bridge's tests don't reach."""
+
+import pytest
+from django.db import transaction
+
+from django_pgqueue import sources
+from django_pgqueue.testing import run_jobs
+from tests.support.app.tasks import ACTS, act_with_context
+from tests.support.helpers import here, row
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("way", ["atomic", "SQL"])
+def test_a_start_survives_the_rollback_of_an_open_transaction(monkeypatch, way):
+    def start(context):
+        if way == "atomic":
+            with transaction.atomic():
+                sources.mark_started(context, {"started": True}, is_last=True)
+                transaction.set_rollback(True)
+        else:
+            here("BEGIN")
+            sources.mark_started(context, {"started": True}, is_last=True)
+            here("ROLLBACK")
+        return row(job.id, "max_attempts")[0]
+
+    monkeypatch.setitem(ACTS, "start", start)
+    job = act_with_context.using(max_attempts=3).enqueue("start")
+
+    assert [result.return_value for result in run_jobs()] == [1]
