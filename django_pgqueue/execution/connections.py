@@ -23,7 +23,7 @@ from psycopg.pq import TransactionStatus
 
 from django_pgqueue.exceptions import TransactionLeftOpen
 
-from . import leftover_generators, session_pool
+from . import leftover_generators, session_pool, sessions
 from .pooling_backends import end_session, is_third_party
 from .query_cancel import cancel_statement
 
@@ -125,7 +125,7 @@ def has_any_transaction() -> bool:
 def is_on_read_only_server(aliases: Collection[str]) -> bool:
     """Return whether the calling thread is connected to a read-only server through any of *aliases*."""
     results = (
-        session_pool.query(wrapper.connection, READ_ONLY_SERVER_SQL)
+        sessions.query(wrapper.connection, READ_ONLY_SERVER_SQL)
         for wrapper in thread_wrappers()
         if wrapper.alias in aliases and wrapper.vendor == "postgresql" and wrapper.connection is not None
     )
@@ -161,7 +161,7 @@ def _has_written(connection: psycopg.Connection) -> bool:
             status = connection.pgconn.transaction_status
     match status:
         case TransactionStatus.INTRANS:
-            result = session_pool.query(connection, HAS_WRITTEN_SQL)
+            result = sessions.query(connection, HAS_WRITTEN_SQL)
             return result is None or result.get_value(0, 0) == b"t"
         case TransactionStatus.INERROR:
             return True

@@ -18,7 +18,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django_pgqueue.db.base import run_unwrapped
 from django_pgqueue.db.running import ALONE_SQL
 
-from . import session_pool
+from . import session_pool, sessions
 
 logger = logging.getLogger("django_pgqueue")
 
@@ -63,7 +63,7 @@ def call_in_idle_session(wrapper: BaseDatabaseWrapper, call: str, values: Mappin
 
 def examine_setup(wrapper: BaseDatabaseWrapper, call: str) -> None:
     """Decide whether idle sessions suit *call*, from a *wrapper* in autocommit mode that has just connected."""
-    if (wrapper.alias, call) not in _may_call and session_pool.may_be_reused(wrapper.connection):
+    if (wrapper.alias, call) not in _may_call and sessions.may_be_reused(wrapper.connection):
         values = {"role": _assumed_role(wrapper) or wrapper.connection.info.user, "function": call.partition("(")[0]}
         [[(may_call,)]] = run_unwrapped(wrapper, MAY_CALL_SQL, values)
         _may_call[wrapper.alias, call] = may_call

@@ -14,7 +14,7 @@ from django_pgqueue import once
 from django_pgqueue.core.outcomes import Retried, Succeeded
 from django_pgqueue.db import capacity
 from django_pgqueue.exceptions import TaskCancelled
-from django_pgqueue.execution import connection_limit, session_pool
+from django_pgqueue.execution import connection_limit, session_pool, sessions
 from django_pgqueue.models import Job, JobAttempt, Worker
 from django_pgqueue.monitoring.doctor import examine
 from django_pgqueue.worker.slots.interruption import CancellableCall
@@ -99,10 +99,10 @@ def test_tasks_share_the_allowed_connections_and_others_do_not_wait(make_slots, 
 
 @pytest.fixture
 def count_sessions_with_slow_resets(make_slots, monkeypatch):
-    reset = session_pool._reset_statement
-    monkeypatch.setattr(session_pool, "_reset_statement", lambda *args: b"SELECT pg_sleep(0.05); " + reset(*args))
-    monkeypatch.setattr(session_pool, "SLOW_RESETS", 1)
-    monkeypatch.setattr(session_pool, "RESETTING_SECONDS", PATIENCE_SECONDS)
+    reset = sessions._reset_statement
+    monkeypatch.setattr(sessions, "_reset_statement", lambda *args: b"SELECT pg_sleep(0.05); " + reset(*args))
+    monkeypatch.setattr(sessions, "SLOW_RESETS", 1)
+    monkeypatch.setattr(sessions, "RESETTING_SECONDS", PATIENCE_SECONDS)
 
     def count(maximum):
         slots, go = make_slots(1, max_connections=maximum), threading.Event()

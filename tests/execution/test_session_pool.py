@@ -11,7 +11,7 @@ from django.db.backends.postgresql.base import DatabaseWrapper
 from django.db.backends.signals import connection_created
 
 from django_pgqueue.execution import connections as task_connections
-from django_pgqueue.execution import session_pool
+from django_pgqueue.execution import session_pool, sessions
 from django_pgqueue.execution.connections import reset_connections
 from tests.support.helpers import InThread, actor, enqueue, pid_of, sql, wait_until
 from tests.support.session_state import (
@@ -120,7 +120,7 @@ def test_idle_sessions_are_closed_while_the_slot_is_busy():
 
 
 def test_old_session_is_closed(monkeypatch):
-    monkeypatch.setattr(session_pool, "MAX_AGE_SECONDS", 0.0)
+    monkeypatch.setattr(sessions, "MAX_AGE_SECONDS", 0.0)
 
     first, second = run_jobs_of_a_slot(backend, backend)
 
@@ -193,13 +193,13 @@ def test_session_of_an_interrupted_task_is_not_reused():
 
 def test_session_with_a_pending_cancel_is_not_reused(monkeypatch):
     """Even if the cancel is requested during the release, because the server may act on it later."""
-    can_be_reset = session_pool._Session.can_be_reset
+    can_be_reset = sessions.TaskSession.can_be_reset
 
     def decide_now(session, max_age):
-        session_pool.never_reuse(connection.connection)
+        sessions.never_reuse(connection.connection)
         return can_be_reset(session, max_age)
 
-    monkeypatch.setattr(session_pool._Session, "can_be_reset", decide_now)
+    monkeypatch.setattr(sessions.TaskSession, "can_be_reset", decide_now)
 
     first, second = run_jobs_of_a_slot(backend, backend)
 
@@ -328,7 +328,7 @@ def test_job_receives_no_notification_from_an_earlier_job():
         sql(connection, "LISTEN tenant")
         with actor() as other:
             sql(other, "NOTIFY tenant")
-        assert session_pool._can_read(connection.connection.pgconn, 30)
+        assert sessions._can_read(connection.connection.pgconn, 30)
         return backend()
 
     first, second = run_jobs_of_a_slot(listen, lambda: (backend(), list(connection.connection.notifies(timeout=0))))

@@ -16,7 +16,7 @@ from django_pgqueue.core.errors import exception_chain
 from django_pgqueue.core.outcomes import Cancelled, Failed, Released, Retried
 from django_pgqueue.db.base import is_read_only
 from django_pgqueue.exceptions import Cancel, Fail
-from django_pgqueue.execution import session_pool
+from django_pgqueue.execution import session_pool, sessions
 from django_pgqueue.execution.attempt import FinishedAttempt
 from django_pgqueue.execution.committing import is_from_second_connection
 from django_pgqueue.execution.connection_limit import NoConnection
@@ -71,7 +71,7 @@ def _describe_fault(error: BaseException, database: str, started_at: float) -> s
                 or session_pool.has_reconnected_since(started_at)
                 or is_on_read_only_server({database, DEFAULT_DB_ALIAS})
             )
-            session_pool.expire_all()
+            sessions.expire_all()
             return READ_ONLY_MESSAGE if was_demoted else None
     return None
 

@@ -37,7 +37,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 
 from django_pgqueue.core.errors import clear_frames, exception_chain, get_traceback
 from django_pgqueue.exceptions import Interruption
-from django_pgqueue.execution import session_pool, thread_holds
+from django_pgqueue.execution import sessions, thread_holds
 from django_pgqueue.execution.connections import thread_wrappers
 from django_pgqueue.execution.current import call_and_finalize
 from django_pgqueue.execution.query_cancel import cancel_statement, check_before_next_query, is_running_statement
@@ -430,5 +430,5 @@ def cancel_statements(wrappers: Iterable[BaseDatabaseWrapper]) -> None:
     for wrapper, raw in opened:
         if raw is not None and wrapper.vendor == "postgresql":
             # Do this first, or another task could take the session and have its own statement cancelled.
-            session_pool.never_reuse(raw)
+            sessions.never_reuse(raw)
             cancel_statement(wrapper, raw)
