@@ -98,6 +98,12 @@ class ControlLoop:
             self.finished_count -= sum(type(job.attempted.outcome) is Postponed for job in finished if job.attempted)
         self.prefetch.finished(len(finished), sum([job.attempted.seconds for job in finished if job.attempted]))
         self.completion.collect(finished)
+        if self.claimer.is_idle and not self._is_any_worker_notified:
+            self.claimer.request_scan()  # These jobs may have enqueued others, which would wait for the next poll.
+
+    @property
+    def _is_any_worker_notified(self) -> bool:
+        return bool(self.claim_table.vital("leader_since") or self.claim_table.vital("follower_since"))
 
     def _finalize_and_claim(self) -> None:
         """Write the buffered outcomes, claim jobs and start them, unless all that can wait."""

@@ -154,6 +154,11 @@ class Claimer:
         return self.will_scan or (self._mode is Mode.BUSY and self._throttle.must_scan())
 
     @property
+    def is_idle(self) -> bool:
+        """Whether nothing happens before the next poll. In any other mode, a claim or a scan is coming."""
+        return self._mode is Mode.IDLE
+
+    @property
     def is_isolating(self) -> bool:
         return self._mode is Mode.ISOLATING
 

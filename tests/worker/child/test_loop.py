@@ -464,3 +464,18 @@ def test_only_a_missing_table_of_pauses_means_that_no_queue_is_paused(make_drive
     monkeypatch.setattr("django_pgqueue.db.paused_queues.PAUSES_SQL", "SELECT 1 / 0")
     with pytest.raises(psycopg.DataError):
         transaction.read_pauses("default")
+
+
+@pytest.mark.parametrize("vital", [None, "leader_since", "follower_since"])
+def test_a_child_scans_when_a_job_ends_only_if_no_worker_is_notified(make_driver, vital):
+    driver = make_driver(processes=2)
+    driver.claim_table.set_vitals(**({vital: 1.0} if vital else {}))
+    enqueue()
+    driver.run_until(lambda: driver.claims_in_flight and driver.claimer.is_idle)
+
+    successor = enqueue()
+    driver.finish_all()
+    driver.run_once()
+    driver.run_once()
+
+    assert driver.ids_in_flight == (set() if vital else {successor})
