@@ -178,7 +178,12 @@ def clock():
     """Stop the workers' clock in this process. Advance it by changing ``clock.now``."""
     from .support.stand_ins import ManualClock
 
-    with mock.patch("django_pgqueue.core.clock.now", ManualClock()) as clock:
+    with (
+        mock.patch("django_pgqueue.core.clock.now", ManualClock()) as clock,
+        # A reconnect records this clock's time, which later tests would find in their future.
+        mock.patch("django_pgqueue.execution.sessions._expired_at", 0.0),
+        mock.patch("django_pgqueue.execution.session_pool._reconnected_at", 0.0),
+    ):
         yield clock
 
 

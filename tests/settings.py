@@ -123,6 +123,8 @@ TASKS["default"]["OPTIONS"] = {
     for name in ("LEASE_SECONDS", "POLL_SECONDS", "BACKOFF", "TIMEOUT")
     if name in os.environ
 }
+if "REUSE_CONNECTIONS" in os.environ:
+    TASKS["default"]["OPTIONS"]["REUSE_CONNECTIONS"] = os.environ["REUSE_CONNECTIONS"]
 if "BROKER_URL" in os.environ:
     TASKS["default"]["QUEUES"].append("messages")
     TASKS["default"]["OPTIONS"]["BROKER_URL"] = os.environ["BROKER_URL"]

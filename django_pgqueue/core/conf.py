@@ -25,6 +25,7 @@ from . import parsing
 from .backoff import Backoff, is_backoff
 from .errors import storable_text
 
+Reuse = bool | Literal["always"]
 Notify = Literal["asleep", "always", "never"]  # when an enqueue notifies workers
 
 MAX_QUEUE_NAME_LENGTH = 128
@@ -62,7 +63,7 @@ class Options:
     - *retention_seconds*: how long jobs that need no operator are kept: done, expired or cancelled by their task.
       ``None`` keeps them. Other jobs are always kept.
     - *notify*: whether an enqueue notifies workers only if one is asleep, always, or never.
-    - *reuse_connections*: if false, every job opens a new database session.
+    - *reuse_connections*: if false, every job opens a new database session. See `execution.logins` for "always".
     - *message_queue*: the queue of the jobs that send messages to *broker_exchange* at *broker_url*.
     - *broker_password*: overrides the password in the URL. Its name makes Django's error reports hide it.
     - *max_json_bytes*: the size limit of a job's arguments, and of its result, as JSON.
@@ -84,7 +85,7 @@ class Options:
     broker_password: str | None = field(default=None, repr=False)
     broker_exchange: str = "amq.topic"
     message_queue: str = "messages"
-    reuse_connections: bool = True
+    reuse_connections: Reuse = True
     max_json_bytes: int = parsing.MEGABYTE
     middleware: tuple[str, ...] = ()
     capture_log_lines: int = 0
@@ -182,7 +183,9 @@ def _parse_option(name: str, value: Any) -> Any:
             return parsing.parse_duration(value, label, minimum=MIN_TIMEOUT_SECONDS, maximum=MAX_TIMEOUT_SECONDS)
         case "NOTIFY":
             return parsing.parse_choice(value, get_args(Notify), label)
-        case "REUSE_CONNECTIONS" | "RUN_SCHEDULES":
+        case "REUSE_CONNECTIONS":
+            return _parse_reuse(value)
+        case "RUN_SCHEDULES":
             return parsing.parse_boolean(value, label)
         case "MAX_JSON_BYTES":
             return parsing.parse_size(value, label, minimum=1_024, maximum=64 * parsing.MEGABYTE)
@@ -203,6 +206,15 @@ def _parse_option(name: str, value: Any) -> Any:
         case "MESSAGE_QUEUE" if not is_queue_name(value):
             raise ValueError(f"'MESSAGE_QUEUE' must be the name of a queue, not {value!r:.80}.")
     return value
+
+
+def _parse_reuse(value: object) -> Reuse:
+    if isinstance(value, str) and value.strip().lower() == "always":
+        return "always"
+    try:
+        return parsing.parse_boolean(value)
+    except ValueError:
+        raise ValueError(f"'REUSE_CONNECTIONS' must be True, False or 'always', not {value!r:.80}.") from None
 
 
 def _broker_url_error(url: str) -> str | None:

@@ -424,27 +424,6 @@ def is_pooled(connection: psycopg.Connection) -> bool:
     return fetch(connection, POOLED_SQL, {"process_id": connection.info.backend_pid})[0][0]
 
 
-def share_server_sessions(one: psycopg.Connection, other: psycopg.Connection) -> bool:
-    """
-    Return whether a pooler moves two connections between server sessions, as in transaction mode. This changes none.
-
-    A pooler that reuses the session released last gives both the same one. One that takes turns gives a connection two
-    different ones in a row. Other clients can hide this by chance, so the test is repeated.
-    """
-    seen = {(each is one, fetch(each, "SELECT pg_backend_pid()", {})[0][0]) for each in (one, one, other) * 5}
-    return len(seen) > 2 or len({pid for _, pid in seen}) == 1
-
-
-def tenant_warning(alias: str) -> str:
-    """Return the danger of a pooler in transaction mode if the database *alias* uses django-tenants, or else ""."""
-    if not hasattr(connections[alias], "set_tenant"):
-        return ""
-    return (
-        "django-tenants stores the tenant in the session, which a pooler in transaction mode shares. Outside a "
-        "transaction, a view or task can read and write another tenant's data."
-    )
-
-
 def disable_django_pools() -> None:
     """Close the pools of Django's ``pool`` option, and connect without them from now on in this process."""
     for alias, settings in connections.settings.items():

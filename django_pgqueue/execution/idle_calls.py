@@ -5,6 +5,9 @@ None of the project's code sees that session, so it needs neither Django's setup
 what a receiver of ``connection_created`` or a database backend would set. So a process does the work once in the
 ordinary way, and then uses idle sessions only if that setup has changed nothing that matters.
 
+If no session is idle, one is opened and left in the pool for the task. Where each job logs in, as behind a pooler, the
+call then costs no second login.
+
 Unlike a prepared statement, a function keeps its plan when the session is reset.
 """
 
@@ -18,14 +21,15 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django_pgqueue.db.base import run_unwrapped
 from django_pgqueue.db.running import ALONE_SQL
 
-from . import session_pool, sessions
+from . import session_pool
+from .sessions import PoolerSession, SessionRequest, session_of
 
 logger = logging.getLogger("django_pgqueue")
 
 # Whether the session finds the same tables as an idle one, has the same privileges and commits as durably, and whether
 # the function's migration has been applied.
 MAY_CALL_SQL = """
-SELECT current_user = %(role)s AND bool_and(setting = reset_val)
+SELECT current_user = COALESCE(%(role)s, session_user) AND bool_and(setting = reset_val)
        AND has_function_privilege(to_regproc(%(function)s), 'EXECUTE') IS TRUE
   FROM pg_catalog.pg_settings
  WHERE name IN ('search_path', 'synchronous_commit')
@@ -34,6 +38,7 @@ SELECT current_user = %(role)s AND bool_and(setting = reset_val)
 ROLE_SQL = "SET LOCAL ROLE %(pgqueue_role)s;"
 
 _may_call: dict[tuple[str, str], bool] = {}  # By alias and call, once it is known.
+_may_log_in: dict[str, bool] = {}  # By alias.
 
 
 def call_in_idle_session(wrapper: BaseDatabaseWrapper, call: str, values: Mapping[str, Any]) -> bool | None:
@@ -48,8 +53,10 @@ def call_in_idle_session(wrapper: BaseDatabaseWrapper, call: str, values: Mappin
     if role := _assumed_role(wrapper):
         sql, values = ROLE_SQL + sql, {**values, "pgqueue_role": role}
     try:
-        count = session_pool.run_in_idle_session(wrapper, ALONE_SQL + sql, values)
-    except psycopg.OperationalError:  # A lock or a lost connection, which says nothing about the next job.
+        count = session_pool.run_in_idle_session(
+            wrapper, ALONE_SQL + sql, values, may_log_in=_may_log_in[wrapper.alias]
+        )
+    except psycopg.OperationalError:  # A lock or a failed connection, which says nothing about the next job.
         return None
     except psycopg.Error as error:  # A trigger may need a setting of the project's, or the function may be gone.
         logger.info(
@@ -63,10 +70,22 @@ def call_in_idle_session(wrapper: BaseDatabaseWrapper, call: str, values: Mappin
 
 def examine_setup(wrapper: BaseDatabaseWrapper, call: str) -> None:
     """Decide whether idle sessions suit *call*, from a *wrapper* in autocommit mode that has just connected."""
-    if (wrapper.alias, call) not in _may_call and sessions.may_be_reused(wrapper.connection):
-        values = {"role": _assumed_role(wrapper) or wrapper.connection.info.user, "function": call.partition("(")[0]}
-        [[(may_call,)]] = run_unwrapped(wrapper, MAY_CALL_SQL, values)
-        _may_call[wrapper.alias, call] = may_call
+    if (wrapper.alias, call) in _may_call or (session := session_of(wrapper.connection)) is None:
+        return
+    # A pooler's user names need not be the server's. Supavisor's end with the name of the project.
+    user = None if isinstance(session, PoolerSession) else wrapper.connection.info.user
+    values = {"role": _assumed_role(wrapper) or user, "function": call.partition("(")[0]}
+    [[(may_call,)]] = run_unwrapped(wrapper, MAY_CALL_SQL, values)
+    _may_log_in[wrapper.alias] = _declares_parameters(wrapper, session.request)
+    _may_call[wrapper.alias, call] = may_call
+
+
+def _declares_parameters(wrapper: BaseDatabaseWrapper, used: SessionRequest) -> bool:
+    """Return whether ``get_connection_params()`` is enough to log in. A backend may change them when it connects."""
+    declared = SessionRequest(wrapper, wrapper.get_connection_params())
+    password = declared.parameters.get("password")
+    is_token = password and password != wrapper.settings_dict["PASSWORD"]  # It may differ for each call.
+    return declared.matches(used) and bool(is_token or password == used.parameters.get("password"))
 
 
 def _assumed_role(wrapper: BaseDatabaseWrapper) -> str | None:

@@ -23,8 +23,10 @@ from .query_cancel import cancel_statement, finish_interrupted_block
 
 BUSY_SECONDS = 0.5  # How long to wait for another thread's use of a connection. Closing a cursor takes one round trip.
 
-_NOT_CONNECTED = PGconn.connect_start(b"=")  # libpq rejects these parameters without contacting a server.
-_NOT_CONNECTED.finish()
+_HELD_CURSORS = "django_pgqueue_cursors"  # The attribute of a connection that holds the names of its WITH HOLD cursors.
+
+NOT_CONNECTED = PGconn.connect_start(b"=")  # libpq rejects these parameters without contacting a server.
+NOT_CONNECTED.finish()
 
 
 @contextmanager
@@ -51,7 +53,7 @@ def detach(wrapper: BaseDatabaseWrapper) -> bool:
             if not is_free:
                 cancel_statement(wrapper, connection)
     # Not under the lock, for which a finalizer that the garbage collector starts in this thread would wait forever.
-    connection.pgconn = _NOT_CONNECTED
+    connection.pgconn = NOT_CONNECTED
     if not connection.lock.locked():  # Whoever locks it from now on finds it closed.
         return True
     with suppress(OSError, psycopg.Error), duplicate_socket(pgconn.socket) as copy:
@@ -106,5 +108,25 @@ def patch_cursor_close() -> None:
             psycopg.Cursor.close(cursor)
         else:
             original(cursor)
+            getattr(cursor.connection, _HELD_CURSORS, set()).discard(cursor.name)
 
     psycopg.ServerCursor.close = close_cursor  # type: ignore[method-assign,assignment]
+
+
+@cache
+def track_held_cursors() -> None:
+    """Record the cursors that outlive their transaction. Behind a pooler, ``pg_cursors`` may be another session's."""
+    original: Callable[..., Any] = psycopg.ServerCursor.execute
+
+    @wraps(original)
+    def declare_cursor(cursor: psycopg.ServerCursor[Any], *args: Any, **kwargs: Any) -> Any:
+        if cursor.withhold:
+            vars(cursor.connection).setdefault(_HELD_CURSORS, set()).add(cursor.name)
+        return original(cursor, *args, **kwargs)
+
+    psycopg.ServerCursor.execute = declare_cursor  # type: ignore[method-assign,assignment]
+
+
+def has_held_cursor(connection: psycopg.Connection[Any]) -> bool:
+    """Return whether a cursor of *connection* is still open on the server. This needs `track_held_cursors`."""
+    return bool(getattr(connection, _HELD_CURSORS, None))

@@ -1,4 +1,12 @@
-"""One session of a task: reset it, check it, and wrap it in a new connection. `session_pool` decides when."""
+"""
+One session of a task: reset it, check it, and wrap it in a new connection. `session_pool` decides when.
+
+A task can't tell a reused `TaskSession` from a new one: the server has reset it as ``DISCARD ALL`` would, it is wrapped
+in a new psycopg connection, and Django initializes it and sends ``connection_created``. The reset is sent when a job
+finishes, and its result is read when the next job connects.
+
+A `PoolerSession` is never reset. That could reach another client's session, and would erase what the pooler has set up.
+"""
 
 from collections.abc import Mapping
 from contextlib import suppress
@@ -6,6 +14,7 @@ from functools import lru_cache
 from typing import Any
 
 import psycopg
+from django.db.backends.base.base import BaseDatabaseWrapper
 from psycopg import sql
 from psycopg.adapt import AdaptersMap
 from psycopg.pq import ConnStatus, ExecStatus, PipelineStatus, TransactionStatus, abc
@@ -15,7 +24,9 @@ from django_pgqueue.core.system import wait_until_ready
 from django_pgqueue.db.pipeline import error_of
 
 from . import leftover_generators
+from .agent_proxies import ProxyTemplate
 from .connection_limit import POLL_SECONDS
+from .pooling_backends import has_own_pool
 
 # A session's server-side caches grow with age, and the host name may resolve to a different address by then.
 MAX_AGE_SECONDS = 3_600.0
@@ -32,9 +43,25 @@ CLOSE ALL; SET SESSION AUTHORIZATION DEFAULT; RESET ALL; DEALLOCATE ALL; UNLISTE
 SELECT pg_advisory_unlock_all(), set_config('TimeZone', {time_zone}, false)
 """
 
+# The parameters whose changes the server reports to its client, except TimeZone, which Django checks when it connects.
+REPORTED_PARAMETERS = (
+    b"application_name",
+    b"client_encoding",
+    b"DateStyle",
+    b"default_transaction_read_only",
+    b"in_hot_standby",
+    b"IntervalStyle",
+    b"is_superuser",
+    b"scram_iterations",
+    b"search_path",
+    b"server_version",
+    b"session_authorization",
+    b"standard_conforming_strings",
+)
+
 _SUCCESSES = (ExecStatus.COMMAND_OK, ExecStatus.TUPLES_OK)
 
-SESSION = "django_pgqueue_session"  # The attribute that holds its `TaskSession`, if that may be reused.
+_SESSION = "django_pgqueue_session"  # The attribute of a psycopg connection that holds its `TaskSession`, if any.
 
 _expired_at = 0.0  # Sessions opened before this monotonic time are not reused.
 
@@ -45,9 +72,9 @@ def expire_all() -> None:
     _expired_at = clock.now()
 
 
-def may_be_reused(connection: psycopg.Connection[Any]) -> bool:
-    """Return whether the session of *connection* is of a kind that returns to the pool."""
-    return hasattr(connection, SESSION)
+def session_of(connection: psycopg.Connection[Any]) -> "TaskSession | None":
+    """Return the session of *connection*, unless it must never be in the pool."""
+    return getattr(connection, _SESSION, None)
 
 
 def never_reuse(connection: psycopg.Connection[Any]) -> None:
@@ -57,7 +84,7 @@ def never_reuse(connection: psycopg.Connection[Any]) -> None:
     If the session has already been released, ``connection.pgconn`` is now a disconnected placeholder.
     """
     with suppress(AttributeError):  # The session was not reusable anyway.
-        delattr(connection, SESSION)
+        delattr(connection, _SESSION)
 
 
 def query(connection: psycopg.Connection[Any], statement: bytes) -> abc.PGresult | None:
@@ -70,45 +97,103 @@ def query(connection: psycopg.Connection[Any], statement: bytes) -> abc.PGresult
     return None
 
 
+class SessionRequest:
+    """The *parameters* that a database *wrapper* passes to ``psycopg.connect()``."""
+
+    __slots__ = ("_compared", "alias", "cursor_class", "has_own_pool", "parameters")
+
+    def __init__(self, wrapper: BaseDatabaseWrapper | None, parameters: dict[str, Any]) -> None:
+        self.alias = "" if wrapper is None else wrapper.alias
+        self.has_own_pool = wrapper is not None and has_own_pool(wrapper)
+        self.parameters = parameters
+        self.cursor_class: Any = parameters.get("cursor_factory") or psycopg.Cursor
+        # The password may be a token that changes for each connection.
+        self._compared = {**parameters, "password": None, "cursor_factory": None}
+
+    def matches(self, other: "SessionRequest") -> bool:
+        """Return whether one session can serve both requests."""
+        if self._compared != other._compared:
+            return False
+        # django-prometheus defines its cursor class again for each connection, with the alias as a label.
+        return self.cursor_class is other.cursor_class or (
+            self.alias == other.alias and _class_names(self.cursor_class) == _class_names(other.cursor_class)
+        )
+
+
+def _class_names(factory: Any) -> Any:
+    if not isinstance(factory, type):
+        return factory
+    return [(each.__module__, each.__qualname__) for each in factory.__mro__]
+
+
 class TaskSession:
-    """A server session opened with *parameters*, and the state needed to wrap it in a new psycopg connection."""
+    """
+    The server session of a *connection* that was just opened for *request*, and what is needed to wrap it in new ones.
+
+    Unless it *is_kept*, it may wait in the pool only until a task has used it.
+    """
 
     __slots__ = (
         "_binder",
         "_connection_class",
-        "_cursor_factory",
         "_is_resetting",
         "_opened_at",
+        "_proxies",
+        "_traced_cursor_class",
         "idle_since",
-        "parameters",
+        "is_kept",
         "pgconn",
+        "request",
         "slow_resets",
+        "unused_connection",
     )
 
-    def __init__(self, connection: psycopg.Connection[Any], parameters: dict[str, Any], opened_at: float) -> None:
+    def __init__(
+        self,
+        connection: psycopg.Connection[Any],
+        request: SessionRequest,
+        proxies: list[ProxyTemplate],
+        opened_at: float,
+        *,
+        is_kept: bool,
+    ) -> None:
         self.pgconn = connection.pgconn
-        self.parameters = parameters
+        self.request = request
+        self.is_kept = is_kept
         self.idle_since = 0.0
+        self.slow_resets = 0
+        self.unused_connection: psycopg.Connection[Any] | None = None  # The first one, if Django hasn't received it.
         self._opened_at = opened_at
         self._is_resetting = False
         self._binder: psycopg.ClientCursor[Any] | None = None
-        self.slow_resets = 0
-        self._connection_class = type(connection)
-        self._cursor_factory = connection.cursor_factory  # Instrumentation may have replaced it.
+        self._connection_class = connection.__class__  # A proxy forwards this.
+        self._proxies = proxies
+        is_traced = connection.cursor_factory is not request.cursor_class  # OpenTelemetry substitutes a subclass.
+        self._traced_cursor_class = connection.cursor_factory if is_traced else None
 
-    def connection(self) -> psycopg.Connection[Any]:
-        """Return a new psycopg connection to this session, like the one that `psycopg.connect` returned."""
-        connection = self._connection_class(self.pgconn)
-        connection.cursor_factory = self._cursor_factory
-        connection.prepare_threshold = self.parameters["prepare_threshold"]
-        connection._adapters = AdaptersMap(self.parameters["context"].adapters)
-        setattr(connection, SESSION, self)
+    def attach(self, connection: psycopg.Connection[Any]) -> None:
+        """Let `session_of` find this session."""
+        setattr(connection, _SESSION, self)
+
+    def connection(self, request: SessionRequest) -> psycopg.Connection[Any]:
+        """Return a connection to this session, like the one that ``psycopg.connect()`` would return for *request*."""
+        if (connection := self.unused_connection) is not None:
+            self.unused_connection = self._binder = None
+        else:
+            connection = self._connection_class(self.pgconn)
+            connection.prepare_threshold = request.parameters["prepare_threshold"]
+            connection._adapters = AdaptersMap(request.parameters["context"].adapters)
+            self.attach(connection)
+            for proxy in self._proxies:
+                connection = proxy.wrap(connection)
+        connection.cursor_factory = self._traced_cursor_class or request.cursor_class
         return connection
 
     def run(self, statement: str, values: Mapping[str, Any]) -> int:
         """Run *statement* with its named *values*, and return its row count. Raise psycopg's errors."""
         if self._binder is None:
-            self._binder = psycopg.ClientCursor(psycopg.Connection(self.pgconn))
+            # A second connection would take over the notices and notifications of an unused one.
+            self._binder = psycopg.ClientCursor(self.unused_connection or psycopg.Connection(self.pgconn))
         pgconn, encoding = self.pgconn, self._binder.connection.info.encoding
         # Not execute(): an interruption would wait for a statement of psycopg's, but can't cancel this one.
         pgconn.send_query(self._binder.mogrify(statement, values).encode(encoding))
@@ -140,6 +225,10 @@ class TaskSession:
             or pgconn.pipeline_status != PipelineStatus.OFF
             or pgconn.transaction_status == TransactionStatus.ACTIVE  # For example, during a COPY.
         )
+
+    def lasting_state(self, connection: psycopg.Connection[Any]) -> str:
+        """Describe what the job of *connection* has left that `reset` can't remove. Return "" if nothing is known."""
+        return ""
 
     def reset(self, time_zone: str | None) -> bool:
         """Send the reset statement and return whether that succeeded. `is_ready` reads the result."""
@@ -181,6 +270,32 @@ class TaskSession:
             return True
         except psycopg.Error:
             return False
+
+
+class PoolerSession(TaskSession):
+    """A connection to a pooler. Instead of being reset, it is closed if the client can tell that a job changed it."""
+
+    __slots__ = ("_reported",)
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self._reported = {name: self.pgconn.parameter_status(name) for name in REPORTED_PARAMETERS}
+
+    def lasting_state(self, connection: psycopg.Connection[Any]) -> str:
+        if self.pgconn.transaction_status != TransactionStatus.IDLE:
+            return "an open transaction"
+        if leftover_generators.has_held_cursor(connection):
+            return "an open server-side cursor"
+        if connection.prepare_threshold is not None:  # The next connection would give its statements the same names.
+            return "a prepare_threshold"
+        for name, value in self._reported.items():
+            if self.pgconn.parameter_status(name) != value:
+                return f"a changed {name.decode()}"
+        return ""
+
+    def reset(self, time_zone: str | None) -> bool:
+        self.idle_since = clock.now()
+        return True
 
 
 @lru_cache

@@ -7,21 +7,24 @@ They add to the problems from `find_problems`. Their messages appear only in a t
 import re
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 
 from django.core import checks
 from django.core.checks.registry import registry as check_registry
+from django.core.exceptions import ImproperlyConfigured
 from django.db import connections, models
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from django_pgqueue import registry
+from django_pgqueue.core.backends import our_backends
 from django_pgqueue.core.formatting import format_duration
 from django_pgqueue.core.outcomes import ErrorRecord
 from django_pgqueue.core.serialization import check_call
 from django_pgqueue.core.states import Status
 from django_pgqueue.core.text import manage_command
-from django_pgqueue.db import capacity, diagnostics, health, indexes, paused_tasks, quotas, schema
+from django_pgqueue.db import capacity, diagnostics, health, indexes, paused_tasks, poolers, quotas, schema
 from django_pgqueue.db.base import Connection
-from django_pgqueue.db.connection import is_pooled, tenant_warning
+from django_pgqueue.db.connection import is_pooled
 from django_pgqueue.db.diagnostics import Call, Holder, Settings, StoredSchedule, Table
 from django_pgqueue.db.locks import Session
 from django_pgqueue.db.reconnect import migrate_command
@@ -63,11 +66,15 @@ def examine(alias: str) -> list[Problem]:
         found += _indexes(connection)
         found += _disabled_triggers(connection)
         found += _sequences(connection)
-        found += list(_pooler(alias)) or _connections(connection)  # a pooler has limits of its own
+        has_pooler = is_pooled(connection.connection)
+        if not has_pooler:  # a pooler has limits of its own
+            found += _connections(connection)
         found += _unused_slots(connection, alias)
         found += _paused_quotas(connection)
         found += _unreadable_task_pauses(connection)
         found += _jobs_without_queue(alias)
+    if has_pooler:  # outside the transaction, which would keep its server session
+        found.append(_pooler(alias))
     found += examine_tasks(alias)
     found += _tagged_checks(alias)
     order = list(Severity)
@@ -322,19 +329,30 @@ def _indexes(connection: BaseDatabaseWrapper) -> Iterator[Problem]:
             )
 
 
-def _pooler(alias: str) -> Iterator[Problem]:
-    session = connections[alias].connection
-    if session is not None and is_pooled(session):
-        if danger := tenant_warning(alias):
-            remedy = f"Use session mode, for web processes as well as workers. {danger}"
-        else:
-            remedy = (
-                "Enqueuing works in session and transaction mode. Workers need session mode; otherwise they receive "
-                "no notifications, and jobs start up to POLL_SECONDS later. Workers reset no sessions behind a "
-                "pooler. In transaction mode, what a task sets for its session reaches other clients."
-            )
-        text = "This host connects to the database through a connection pooler."
-        yield Problem("pooler", Severity.INFO, text, remedy)
+def _pooler(alias: str) -> Problem:
+    reuses = set()
+    with suppress(ImproperlyConfigured):  # E001 reports it
+        reuses = {backend.settings.reuse_connections for backend in our_backends() if backend.uses_database(alias)}
+    mode = poolers.detect_mode(alias)
+    if mode == "session":
+        if "always" in reuses:
+            return Problem("pooler", Severity.WARNING, poolers.SESSION_MODE_WARNING, poolers.SESSION_MODE_HINT)
+        remedy = (
+            "Each job that runs a query logs in anew, and there is no automatic connection limit. Give workers a "
+            "--max-connections that fits the pool, or a direct connection."
+        )
+    elif danger := poolers.tenant_warning(alias):
+        remedy = f"Use session mode, for web processes as well as workers. {danger}"
+    else:
+        remedy = (
+            "In transaction mode, workers receive no notifications, so jobs start up to POLL_SECONDS later, and what "
+            "a task sets for its session reaches other clients."
+        )
+        if mode == "transaction" and (advice := poolers.reuse_advice(True in reuses)):
+            remedy += f" {advice}"
+    detail = f"in {mode} mode" if mode else "whose mode could not be tested"
+    text = f"This host connects to the database through a connection pooler {detail}."
+    return Problem("pooler", Severity.INFO, text, remedy)
 
 
 def _paused_quotas(connection: Connection) -> Iterator[Problem]:

@@ -187,6 +187,7 @@ def test_all_errors_are_reported_together(settings):
         ("RETENTION_SECONDS", "None", None),
         ("NOTIFY", "NEVER", "never"),
         ("REUSE_CONNECTIONS", "False", False),
+        ("REUSE_CONNECTIONS", " Always", "always"),
         ("MAX_JSON_BYTES", "4M", 4 * 1024 * 1024),
         ("MIDDLEWARE", ["shop.Tenant"], ("shop.Tenant",)),
         ("CAPTURE_LOG_LINES", "50", 50),

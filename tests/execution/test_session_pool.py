@@ -1,7 +1,9 @@
 """A job reuses the database session of an earlier job, and cannot tell it from a new one."""
 
+import itertools
 import os
 import socket
+import threading
 import warnings
 
 import psycopg
@@ -345,3 +347,47 @@ def test_sessions_are_not_reused_after_the_control_loop_reconnects(make_driver):
     driver.run_until(lambda: driver.claims_in_flight)
 
     assert run_jobs_of_a_slot(backend) != [before]
+
+
+def test_varying_options_leave_only_the_newest_sessions_of_their_alias(monkeypatch):
+    def with_option(number):
+        def job():
+            monkeypatch.setitem(connections.settings["default"]["OPTIONS"], "options", f"-c app.number={number}")
+            assert sql(connection, "SHOW app.number") == [(str(number),)]
+            return backend()
+
+        return job
+
+    connection.ensure_connection()
+    other, *used, other_again = run_jobs_of_a_slot(on_other(), *map(with_option, [1, 2, 3, 4, 3]), on_other())
+
+    assert (other_again, used[4]) == (other, used[2])
+    still_open = "SELECT pid FROM pg_stat_activity WHERE pid = ANY(%s)"
+    wait_until(lambda: {pid for (pid,) in sql(connection, still_open, [used])} == set(used[2:]), "the others to end")
+
+
+def test_sessions_that_a_job_has_used_together_are_all_reused():
+    everyone = threading.Barrier(5, timeout=60)
+
+    def query():
+        process_id = backend()
+        everyone.wait()
+        reset_connections()
+        return process_id
+
+    first, second = ({thread.result() for thread in [InThread(query) for _ in range(5)]} for _ in range(2))
+
+    assert first == second
+
+
+def test_a_job_gets_the_cursor_class_that_its_backend_has_just_defined(monkeypatch):
+    numbers, parameters = itertools.count(), DatabaseWrapper.get_connection_params
+
+    def with_new_class(wrapper):
+        return {**parameters(wrapper), "cursor_factory": type("Cursor", (psycopg.Cursor,), {"number": next(numbers)})}
+
+    monkeypatch.setattr(DatabaseWrapper, "get_connection_params", with_new_class)
+
+    first, second = run_jobs_of_a_slot(*[lambda: (backend(), connection.cursor().number)] * 2)
+
+    assert second == (first[0], first[1] + 1)

@@ -9,13 +9,15 @@ import pytest
 from django.db import connection, connections
 
 from django_pgqueue import once
-from django_pgqueue.db.connection import Session, share_server_sessions
+from django_pgqueue.db.connection import Session
+from django_pgqueue.db.poolers import share_server_sessions
 from django_pgqueue.execution import query_cancel, session_pool
 from django_pgqueue.models import Job
+from django_pgqueue.monitoring import doctor
 from django_pgqueue.worker.supervisor.listener import Listener
 from tests.support.app import model_tasks, transaction_tasks
 from tests.support.app.worker_tasks import fail, leave_mark
-from tests.support.helpers import InThread, database_alias, here, sql, wait_until, worker_config
+from tests.support.helpers import InThread, backend, database_alias, here, sql, wait_until, worker_config
 from tests.support.pooler import pgbouncer
 from tests.support.session_state import LEFT, run_jobs_of_a_slot, state
 
@@ -170,3 +172,22 @@ def test_a_statement_is_cancelled_through_the_pooler(libpq):
         with pytest.raises(psycopg.errors.QueryCanceled):
             sleeping.result()
         assert sql(raw, "SELECT 1") == [(1,)]
+
+
+@pytest.mark.parametrize(
+    ("mode", "size", "reuse", "severity", "text", "is_advised"),
+    [
+        ("transaction", 1, True, "info", "pooler in transaction mode", True),
+        ("transaction", 5, "always", "info", "pooler in transaction mode", False),
+        ("session", 5, True, "info", "pooler in session mode", False),
+        ("session", 5, "always", "warning", "roles, settings and locks", False),
+        ("session", 1, True, "info", "could not be tested", False),
+    ],
+)
+def test_doctor_reports_the_mode(settings, mode, size, reuse, severity, text, is_advised):
+    with pgbouncer(mode, pool_size=size) as url, alias_through(url):
+        settings.TASKS = {"default": backend("default", "email", "slow", DATABASE="pooled", REUSE_CONNECTIONS=reuse)}
+
+        [problem] = [each for each in doctor.examine("pooled") if each.kind == "pooler"]
+
+    assert (problem.severity, text in problem.text, '"always"' in problem.remedy) == (severity, True, is_advised)

@@ -72,6 +72,7 @@ def test_doctor_and_the_worker_warn_about_a_pooler_in_transaction_mode(tmp_path)
         assert warning in site.run("sh", "-c", f"{django} pgqueue doctor; true")
         with site.running("sh", "-c", f"exec {django} runworker 2> '{log}'"):
             wait_until(lambda: log.exists() and warning in log.read_text(), "the worker's warning")
+        assert "REUSE_CONNECTIONS" not in log.read_text()
 
 
 CREATE_TENANT = """

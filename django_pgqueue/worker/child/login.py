@@ -17,7 +17,7 @@ from django_pgqueue.core.backoff import DoublingDelay
 from django_pgqueue.core.outcomes import Outcome, Released
 from django_pgqueue.db.connection import Session
 from django_pgqueue.db.reconnect import FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS, Stall
-from django_pgqueue.execution.session_pool import is_server_full
+from django_pgqueue.execution.logins import is_server_full
 from django_pgqueue.worker.slots.database_faults import LOGIN_MESSAGE
 
 logger = logging.getLogger("django_pgqueue")

@@ -16,7 +16,7 @@ from django_pgqueue.core.errors import exception_chain
 from django_pgqueue.core.outcomes import Cancelled, Failed, Released, Retried
 from django_pgqueue.db.base import is_read_only
 from django_pgqueue.exceptions import Cancel, Fail
-from django_pgqueue.execution import session_pool, sessions
+from django_pgqueue.execution import logins, session_pool, sessions
 from django_pgqueue.execution.attempt import FinishedAttempt
 from django_pgqueue.execution.committing import is_from_second_connection
 from django_pgqueue.execution.connection_limit import NoConnection
@@ -62,7 +62,7 @@ def _describe_fault(error: BaseException, database: str, started_at: float) -> s
             return str(link)
         if type(link) is psycopg.OperationalError and any(message in str(link) for message in NO_PRIMARY_MESSAGES):
             return READ_ONLY_MESSAGE
-        if session_pool.is_refused_login(link, database):
+        if logins.is_refused_login(link, database):
             return f"{LOGIN_MESSAGE}: {' '.join(str(link).split())}"
         if is_read_only(link):
             # A write to a replica, or in a read-only transaction, is the task's own error.

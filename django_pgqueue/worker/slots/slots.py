@@ -42,6 +42,7 @@ from django_pgqueue import registry
 from django_pgqueue.compat import Task
 from django_pgqueue.core import clock
 from django_pgqueue.core.backoff import Backoff
+from django_pgqueue.core.conf import Reuse
 from django_pgqueue.core.job_result import Progress
 from django_pgqueue.core.outcomes import ClaimedJob, ErrorRecord, Failed, Postponed, Released, Succeeded
 from django_pgqueue.core.task_options import options_of
@@ -98,7 +99,7 @@ class Slots:
     on_deadline: Callable[[float], object] = lambda at: None
     is_outdated: Callable[[ClaimedJob, Task], bool] = lambda job, task: False
     max_connections: int | None = None
-    reuses_connections: bool = True
+    reuses_connections: Reuse = True
     on_progress: Callable[[], object] = lambda: None
     captured_log_lines: int = 0
     signal_state: SignalState | None = None
@@ -130,7 +131,7 @@ class Slots:
         self.event_loop = EventLoop(self._router.prepare_loop, self._report_failure)
 
     def start(self) -> None:
-        session_pool.install(self.max_connections, reuse=self.reuses_connections)
+        session_pool.install(self.max_connections, reuse=self.reuses_connections, slots=self.count)
         self._installed.enter_context(self._router.installed())
         if not self.uses_main_thread:
             self._threads.pool.start(min(self.count, MIN_SHARED_THREADS))

@@ -33,7 +33,8 @@ CHECK_INTERVAL_SECONDS = 0.5  # reading thousands of claims takes milliseconds, 
 KILL_AFTER_SECONDS = 5.0  # after the grace period
 
 ISOLATION_ADVICE = (
-    " Jobs that are cut short start again. To keep a task that hangs from restarting others, run it in a worker with"
+    " Jobs that are cut short start again, except those that must not run twice, such as Celery tasks without"
+    " acks_late, which become dead letters. To keep a task that hangs from affecting others, run it in a worker with"
     " --concurrency 1 --processes N."
 )
 

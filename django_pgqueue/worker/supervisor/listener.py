@@ -19,8 +19,9 @@ from collections.abc import Callable
 import psycopg
 
 from django_pgqueue.core import clock
+from django_pgqueue.db import poolers
 from django_pgqueue.db.base import CANCEL_CHANNEL, CHANNEL, execute
-from django_pgqueue.db.connection import Session, WatchedConnection, share_server_sessions, tenant_warning
+from django_pgqueue.db.connection import Session, WatchedConnection
 from django_pgqueue.db.notifications import HANDOVER_CHANNEL
 from django_pgqueue.db.reconnect import Outage
 from django_pgqueue.db.stacks import STACK_CHANNEL
@@ -71,6 +72,7 @@ class Listener(RestartingThread):
         self._wakeup = Wakeup()
         self._outage = Outage(logging.DEBUG)
         self._has_warned = False
+        self._is_transaction_mode: bool | None = None  # None until a pooler has been tested
         self._stopping = threading.Event()
 
     @property
@@ -171,8 +173,10 @@ class Listener(RestartingThread):
         connection sends the probe: one sent on the same connection could arrive with the statement's result even
         through a pooler that drops notifications otherwise.
         """
-        if share_server_sessions(connection, self._probe_session.connection):
+        if poolers.share_server_sessions(connection, self._probe_session.connection):
+            self._advise_on_reuse(is_transaction_mode=True)
             return False
+        self._advise_on_reuse(is_transaction_mode=False)
         channel = f"{CHANNEL}_probe_{secrets.token_hex(8)}"
         connection.execute(f"LISTEN {channel}")
         self._probe_session.connection.execute(f"NOTIFY {channel}")
@@ -180,6 +184,17 @@ class Listener(RestartingThread):
         received = list(connection.notifies(timeout=PROBE_SECONDS, stop_after=1))
         connection.execute(f"UNLISTEN {channel}")
         return bool(received)
+
+    def _advise_on_reuse(self, *, is_transaction_mode: bool) -> None:
+        """Log what the pooler's mode means for the connections of tasks, unless it is the same as before."""
+        if is_transaction_mode == self._is_transaction_mode:
+            return
+        self._is_transaction_mode = is_transaction_mode
+        reuse = self._config.reuse_connections
+        if is_transaction_mode and (advice := poolers.reuse_advice(reuse)):
+            logger.info("%s", advice)
+        elif not is_transaction_mode and reuse == "always":
+            logger.warning("%s %s", poolers.SESSION_MODE_WARNING, poolers.SESSION_MODE_HINT)
 
     def _fall_back_to_polling(self) -> None:
         """Warn once that notifications do not arrive, and wait until it is time to probe again."""
@@ -193,7 +208,7 @@ class Listener(RestartingThread):
                 self._config.database,
                 self._config.poll,
             )
-            if text := tenant_warning(self._config.database):
+            if text := poolers.tenant_warning(self._config.database):
                 logger.warning("%s", text)
         self._stopping.wait(PROBE_AGAIN_SECONDS * random.uniform(0.8, 1.2))
 

@@ -1,0 +1,107 @@
+"""Where each job logs in, a call of the worker's own opens the session that the task then uses."""
+
+import psycopg
+import pytest
+from django.db import connection, connections
+from django.db.backends.postgresql.base import DatabaseWrapper
+from django.db.backends.signals import connection_created
+
+from django_pgqueue.execution import idle_calls, logins
+from tests.support.helpers import actor, here, pid_of, receiving, sql
+from tests.support.slots import ended, submit
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+CALL = "pg_is_in_recovery()"
+
+
+@pytest.fixture
+def opened(monkeypatch):
+    """The connections that tasks have opened, through what seems to be a pooler."""
+
+    def connect(**parameters):
+        found.append(psycopg.Connection.connect(**parameters))
+        return found[-1]
+
+    found = []
+    connection.ensure_connection()
+    monkeypatch.setattr(psycopg, "connect", connect)
+    monkeypatch.setattr(logins, "is_pooled", lambda connection: True)
+    monkeypatch.setattr(idle_calls, "_may_call", {})
+    return found
+
+
+@pytest.fixture
+def run_second_job(make_slots, opened):
+    def examine():
+        connection.ensure_connection()
+        idle_calls.examine_setup(connections["default"], CALL)
+
+    def run(task, **options):
+        slots = make_slots(1, max_connections=1, **options)
+        for each in (examine, task):
+            opened.clear()
+            if error := ended(submit(slots, each)).error:
+                raise error
+
+    return run
+
+
+def call():
+    return idle_calls.call_in_idle_session(connections["default"], CALL, {})
+
+
+def test_the_task_gets_the_session_and_django_sets_it_up_once(run_second_job, opened):
+    def task():
+        with receiving(connection_created, lambda **kwargs: events.append("set up")):
+            events.extend([call(), call()])
+            connection.ensure_connection()
+        connection.connection.add_notice_handler(lambda notice: events.append(notice.message_primary))
+        here("DO $$ BEGIN RAISE WARNING 'noticed'; END $$")
+
+    events = []
+    run_second_job(task)
+
+    assert events == [False, False, "set up", "noticed"]
+    assert [each.closed for each in opened] == [True]
+
+
+def test_a_task_outlasts_the_end_of_that_session(run_second_job, opened):
+    def task():
+        call()
+        process_ids.append(opened[0].info.backend_pid)
+        sql(administrator, "SELECT pg_terminate_backend(%s, 10000)", process_ids)
+        process_ids.append(pid_of(connection))
+
+    process_ids = []
+    with actor() as administrator:
+        run_second_job(task)
+
+    assert len(set(process_ids)) == 2
+
+
+@pytest.mark.parametrize("change", [{"options": "-c work_mem=77MB"}, {"password": "from a vault"}])
+def test_no_session_is_opened_if_the_backend_changes_its_parameters(run_second_job, opened, monkeypatch, change):
+    connect = DatabaseWrapper.get_new_connection
+    monkeypatch.setattr(DatabaseWrapper, "get_new_connection", lambda self, given: connect(self, given | change))
+
+    run_second_job(call)
+
+    assert opened == []
+
+
+def test_a_session_is_opened_with_a_token_that_changes(run_second_job, opened, monkeypatch):
+    tokens, parameters = map(str, range(99)), DatabaseWrapper.get_connection_params
+    monkeypatch.setattr(
+        DatabaseWrapper, "get_connection_params", lambda self: parameters(self) | {"password": next(tokens)}
+    )
+
+    run_second_job(call)
+
+    assert len(opened) == 1
+
+
+def test_no_session_is_opened_without_reuse(run_second_job, opened):
+    run_second_job(call, reuses_connections=False)
+
+    assert opened == []
