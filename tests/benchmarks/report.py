@@ -47,6 +47,7 @@ COLUMNS = {
     "connections": "peak connections",
     "threads": "peak threads",
     "failed_attempts": "failed attempts",
+    "logins_per_job": "logins per job",
     "round_trips_per_job": "round trips/job",
     "buffers_per_job": "buffers/job",
     "claim_1_ms": "claim of 1, ms",
