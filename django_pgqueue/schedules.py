@@ -123,6 +123,9 @@ class Timing(NamedTuple):
             raise ValueError(f"{self.expression!r} does not happen in the next {cron.SEARCHED_YEARS} years.")
         return tick
 
+    def has_tick(self, time: datetime) -> bool:
+        return self.next(time - timedelta(seconds=1)) == time
+
     def upcoming(self, after: datetime, count: int) -> list[datetime]:
         """Return the next *count* ticks after *after*."""
         return list(islice(self._ticks_after(after), count))
@@ -184,15 +187,20 @@ def first_tick_of_successor(
     """
     Return the first tick of *new* when a deploy replaces *old*, whose next tick was *planned* and last was *last*.
 
-    A tick that moves slightly is still one tick: if 02:30 becomes 03:00, the task runs once that night, whether the
-    deploy happens before, between or after the two. An overdue tick of *old* still runs.
+    A tick that moves slightly is still one tick: if 02:30 becomes 02:00 or 03:00, the task runs once that night,
+    whether the deploy happens before, between or after the two. An overdue tick of *old* still runs.
     """
     if new == old:
         return planned
     close = min(new.period(now), old.period(now)) / 4
     if planned <= now:
         return new.next(planned - close)
-    return new.next(now if last is None else max(now, last + close))
+    upcoming = new.next(now if last is None else max(now, last + close))
+    if upcoming < planned + close:
+        return upcoming
+    # The planned tick has disappeared. It may have moved to a time that has just passed.
+    moved = new.next(planned - close if last is None else max(planned - close, last + close))
+    return new.latest(moved, now) if moved <= now and not old.has_tick(moved) else upcoming
 
 
 # ---- declarations

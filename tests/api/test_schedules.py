@@ -235,6 +235,43 @@ def test_unrelated_timing_starts_with_its_next_tick(old, new, now, last_tick, ex
     assert first_after_a_deploy_at(now, old, new, last_tick=last_tick) == utc(expected)
 
 
+@pytest.mark.parametrize(
+    ("old", "new", "expected"),
+    [
+        ("0 3 * * *", "0 2,3 * * *", "2026-05-05T03:00"),  # A time is added.
+        ("0 3 * * *", "0 2,4 * * *", "2026-05-05T04:00"),  # It has moved to a later time.
+        ("0 2,3 * * *", "0 2 * * *", "2026-05-06T02:00"),  # It is removed.
+        ("0 9 * * *", "0 2 * * *", "2026-05-06T02:00"),  # It moves by more than a quarter of the period.
+        ("0 3 * * *", "0 2 * * *", "2026-05-05T02:00"),
+    ],
+)
+def test_only_a_time_that_has_moved_slightly_is_run_late(old, new, expected):
+    old, now = cron(old), utc("2026-05-05T02:30")
+
+    assert first_tick_of_successor(cron(new), old, planned=old.next(now), last=None, now=now) == utc(expected)
+
+
+@pytest.mark.parametrize(("expression", "period"), [("{0.minute} {0.hour} * * *", 24 * 60), ("{0.minute} * * * *", 60)])
+def test_small_moves_and_rollbacks_neither_skip_nor_double_a_run(expression, period):
+    rng, minute = random.Random(7), timedelta(minutes=1)
+    for _ in range(300):
+        usual = utc("2026-05-05T00:00") + rng.randrange(period) * minute
+        moved = usual + rng.randrange(1 - period // 4, period // 4) * minute
+        timing, other = cron(expression.format(usual)), cron(expression.format(moved))
+        deploys = sorted(usual + rng.uniform(-period / 3, period / 3) * minute for _ in range(rng.randint(1, 3)))
+        planned, runs = usual, [usual - period * minute]
+
+        for now in deploys:
+            if planned <= now and rng.random() < 0.7:  # Otherwise no worker was running.
+                runs.append(planned)
+                planned = timing.next(planned)
+            planned = first_tick_of_successor(other, timing, planned=planned, last=runs[-1], now=now)
+            timing, other = other, timing
+
+        runs += [planned, timing.next(planned)]
+        assert [round((run - usual) / (period * minute)) for run in runs[:3]] == [-1, 0, 1], (usual, moved, deploys)
+
+
 # ---- Decorator
 
 
