@@ -13,17 +13,21 @@ back as an integer, and it does not preserve the order of keys.
 
 import inspect
 import json
+import logging
 import math
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from functools import lru_cache
+from functools import cache, lru_cache
 from typing import Any, NamedTuple, TypeVar
 
 from django.db.models import Model, QuerySet
+from django.utils.datastructures import MultiValueDict
 from django.utils.functional import Promise
 
 from . import typed_values
 from .typed_values import TypedString
+
+logger = logging.getLogger("django_pgqueue")
 
 MAX_JSON_BYTES = 1_048_576  # the default of the option
 MAX_DEPTH = 100
@@ -116,8 +120,23 @@ def normalize_call(
     for key, value in kwargs.items():
         plain_key = normalize(key, f"The name of an argument of {name}()")
         members[plain_key] = normalize(value, f"Argument {key!r} of {name}()")
+    if normalize.has_dropped_values or _has_repeated_names(kwargs):
+        _warn_about_dropped_values(f"{function.__module__}.{name}")
     types = typed_values.types_of({"args": array, "kwargs": members}) if normalize.has_typed_values else None
     return NormalizedCall(array, members, types)
+
+
+def _has_repeated_names(mapping: Mapping) -> bool:
+    return isinstance(mapping, MultiValueDict) and any(len(values) > 1 for _, values in mapping.lists())
+
+
+@cache  # Once for each task.
+def _warn_about_dropped_values(task_path: str) -> None:
+    logger.warning(
+        "%s was given a QueryDict with several values for a name, but its job stores only the last. To keep them all, "
+        "pass dict(data.lists()).",
+        task_path,
+    )
 
 
 def map_calls(function: Callable[[Sequence[Any], dict[str, Any]], T], calls: Iterable[Any]) -> list[T]:
@@ -310,10 +329,10 @@ class _Normalizer:
     It adds up a lower bound of their size as JSON, so that a huge value is refused before it has been copied.
     """
 
-    __slots__ = ("_max_bytes", "_size", "_typed", "has_typed_values")
+    __slots__ = ("_max_bytes", "_size", "_typed", "has_dropped_values", "has_typed_values")
 
     def __init__(self, typed: bool, max_bytes: float = math.inf) -> None:
-        self.has_typed_values = False
+        self.has_typed_values = self.has_dropped_values = False
         self._typed = typed
         self._max_bytes = max_bytes
         self._size = 0
@@ -348,6 +367,7 @@ class _Normalizer:
                 raise ValueError(f"{name} contains bytes that are not valid UTF-8.") from None
         if isinstance(value, Mapping):
             self._count_items(value, name)
+            self.has_dropped_values |= _has_repeated_names(value)
             return {self._key(key, name): self(item, name, depth + 1) for key, item in value.items()}
         if isinstance(value, Sequence):
             self._count_items(value, name)

@@ -9,6 +9,7 @@ import pytest
 from asgiref.sync import async_to_sync
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connection
+from django.http import QueryDict
 from django.utils import timezone
 
 from django_pgqueue import PgQueueBackend, Retry, compat
@@ -23,12 +24,14 @@ from django_pgqueue.compat import (
     task_finished,
     task_started,
 )
+from django_pgqueue.core import serialization
 from django_pgqueue.core.outcomes import ErrorRecord, Failed, Released, Retried, Succeeded
 from django_pgqueue.exceptions import ClaimExpired, Interrupted
 from django_pgqueue.models import Job, JobAttempt
 from django_pgqueue.testing import run_jobs
 from django_pgqueue.testing.runner import OWNER
 from tests.support.app import tasks
+from tests.support.app.action_tasks import variadic
 from tests.support.helpers import (
     backend,
     claim_of,
@@ -645,3 +648,22 @@ def test_queues_setting_accepts_single_string():
     backend = PgQueueBackend("single", {"QUEUES": "email"})
 
     assert backend.queues == {"email"}
+
+
+@pytest.mark.django_db
+@pytest.mark.parametrize(
+    "send",
+    [variadic.enqueue, lambda form: variadic.enqueue(1, nested=[form]), lambda form: variadic.enqueue_many([form])],
+    ids=["argument", "nested", "call"],
+)
+def test_a_query_dict_that_loses_values_is_logged_once_without_them(caplog, send):
+    serialization._warn_about_dropped_values.cache_clear()
+    send(QueryDict("first=only"))
+    assert "QueryDict" not in caplog.text
+
+    for _ in range(2):
+        send(QueryDict("first=apple&first=pear"))
+
+    assert caplog.text.count(f"{variadic.module_path} was given a QueryDict") == 1
+    assert "apple" not in caplog.text and "pear" not in caplog.text
+    assert "{'first': 'pear'}" in str(Job.objects.values_list("args", "kwargs").last())
