@@ -33,6 +33,7 @@ from django.utils.module_loading import module_has_submodule
 
 from .compat import InvalidTask, Task
 from .core.errors import is_keyboard_interrupt
+from .core.loggers import keeping_loggers_enabled
 from .core.outcomes import ErrorRecord
 from .exceptions import Interruption, PgQueueError
 
@@ -209,10 +210,13 @@ def import_task_modules() -> bool:
     return not errors
 
 
+@keeping_loggers_enabled()
 def import_errors(*, with_sources: bool = True) -> dict[str, BaseException]:
     """Import the tasks of each app, and return the errors by the name of the app."""
+    prepare_sources()
     errors = {}
-    for config in apps.get_app_configs():
+    # The sources come last, because a tasks module may add to their schedules.
+    for config in sorted(apps.get_app_configs(), key=lambda config: hasattr(config, "task_prefix")):
         try:
             if hasattr(config, "task_prefix"):
                 if with_sources:
@@ -225,6 +229,19 @@ def import_errors(*, with_sources: bool = True) -> dict[str, BaseException]:
             else:
                 errors[config.name] = error
     return errors
+
+
+@keeping_loggers_enabled()
+def prepare_sources() -> None:
+    """Let each `TaskSource` prepare the calling thread for importing the ``tasks`` modules."""
+    for source in _sources().values():
+        try:
+            if hasattr(source, "prepare_imports"):
+                source.prepare_imports()
+        except BaseException as error:  # Its import_tasks() reports the error.
+            if _is_interruption(error):
+                raise
+            logger.debug("The %s tasks could not be prepared.", source.task_prefix, exc_info=True)
 
 
 def source_skips_checks() -> bool:

@@ -17,6 +17,7 @@ from django.utils.module_loading import import_string
 
 from .conf import csrf_failure_view, has_urls, request_middleware
 from .errors import is_keyboard_interrupt
+from .loggers import keeping_loggers_enabled
 from .outcomes import ErrorRecord
 
 logger = logging.getLogger("django_pgqueue")
@@ -59,12 +60,16 @@ def _try_to_import(subject: str, function: Callable[[], object]) -> bool:
     if (os.getpid(), subject) in _failed:
         return False
     try:
-        function()
+        with keeping_loggers_enabled():
+            function()
     except BaseException as error:  # Rust extensions raise their own, and some modules call sys.exit().
         if is_keyboard_interrupt(error):
             raise
         _failed.add((os.getpid(), subject))
-        text = "%s cannot be imported, so jobs run without the receivers and tasks that are loaded that way: %s"
+        text = (
+            "%s cannot be imported, so jobs run without the receivers and tasks that are loaded that way until you fix "
+            "the error and restart the worker: %s"
+        )
         logger.error(text, subject, ErrorRecord.of(error).summary, exc_info=error)
         return False
     return True

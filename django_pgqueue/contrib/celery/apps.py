@@ -29,6 +29,11 @@ class CeleryConfig(AppConfig):
 
         return conf.skips_checks()
 
+    def prepare_imports(self) -> None:
+        from . import conf
+
+        conf.make_named_app_current()
+
     def import_tasks(self) -> None:
         from . import beat, conf
 

@@ -26,6 +26,7 @@ STARTUP_SIGNALS = (
 )
 
 _loading = threading.RLock()
+_registered: dict[Celery, set[Any]] = {}  # The callbacks that `_add_tasks_of_other_apps` has seen for each app.
 
 
 @dataclass(frozen=True)
@@ -96,6 +97,12 @@ def get_app() -> Celery:
     return app
 
 
+def make_named_app_current() -> None:
+    """Import the app that PGQUEUE_CELERY_APP names, if any, and make it the thread's, as ``celery -A`` does."""
+    if getattr(settings, "PGQUEUE_CELERY_APP", None):
+        get_app().set_current()
+
+
 def get_options() -> Options:
     return Options.parse(get_app().conf.broker_transport_options)
 
@@ -138,6 +145,7 @@ def loaded_app() -> Celery:
     app = get_app()
     with _loading:
         _load(app)
+        _add_tasks_of_other_apps(app)
     return app
 
 
@@ -152,3 +160,12 @@ def _load(app: Celery) -> None:
     app.loader.import_default_modules()
     import_urls()  # Views may define tasks and beat entries, so they come before the app is finalized.
     setup_worker_optimizations(app)
+
+
+def _add_tasks_of_other_apps(app: Celery) -> None:
+    """An app copies those tasks when it is finalized, but here the template libraries are imported after that."""
+    seen = _registered.setdefault(app, set())
+    for register in _state._on_app_finalizers - seen:
+        seen.add(register)
+        if getattr(register, "__module__", "") == Celery.task.__module__:  # Other callbacks must not run twice.
+            register(app)

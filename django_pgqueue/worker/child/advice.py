@@ -1,6 +1,7 @@
 """Say at startup what will keep a child from running as many waiting tasks as it has slots."""
 
 import logging
+import sys
 
 from django_pgqueue.compat import has_sync_receivers, task_backends, task_started
 from django_pgqueue.core.conf import Options
@@ -17,6 +18,11 @@ def log_advice(config: WorkerConfig) -> None:
     """Call this once the project's receivers are connected."""
     if config.concurrency == 1:
         return
+    if (monkey := sys.modules.get("gevent.monkey")) and monkey.is_anything_patched():
+        logger.warning(
+            "gevent has patched this process, but its slots are threads, in which tasks may fail to start programs or "
+            "to share connections. Use --concurrency 1, or --skip-checks if only your views apply the patches."
+        )
     options = Options.parse(config.backend, task_backends[config.backend].options)
     if names := middleware.only_synchronous(options.middleware):
         logger.info(

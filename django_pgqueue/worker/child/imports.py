@@ -2,6 +2,7 @@
 Import the project's code before a child's first job.
 
 1. The ``tasks`` modules. They are imported in a thread, so that one that hangs delays jobs only for IMPORT_SECONDS.
+   Before that, the main thread lets the task sources prepare, which imports the Celery app that the settings name.
 2. The task sources. After that the schedules are read, so those of the later modules don't run.
 3. The URLs and the template libraries; see `core.web_modules`.
 
@@ -52,6 +53,8 @@ class ProjectImports:
 
     def run(self) -> None:
         """Return when jobs may be claimed."""
+        with _keeping_signal_handlers(), _warning_if_slow(), startup.continued():
+            registry.prepare_sources()
         self._thread.start()
         self._is_late = not self._progress.has_tasks.wait(IMPORT_SECONDS)
         if self._is_late:

@@ -4,7 +4,9 @@ import json
 import os
 import re
 import signal
+import sys
 import textwrap
+from types import SimpleNamespace
 
 import pytest
 from django.core.management import call_command
@@ -12,7 +14,8 @@ from django.db import connection
 
 from django_pgqueue.management.commands import runworker
 from django_pgqueue.models import Declaration, Job
-from tests.support.helpers import enqueue, here, row, wait_until
+from django_pgqueue.worker.child.advice import log_advice
+from tests.support.helpers import enqueue, here, row, wait_until, worker_config
 from tests.support.projects import Project, server_environment
 from tests.support.workers import FreshWorker, wait_for_status
 
@@ -268,7 +271,7 @@ def test_a_failed_import_is_logged_and_affects_only_itself(site, flags):
     worker = site.start(flags)
 
     assert {"feeds", "middleware"} <= {*result_of(call())["receivers"]}
-    assert re.search("The URLs cannot be imported, so jobs run without the receivers .* no key", worker.log)
+    assert re.search("The URLs cannot be imported, so jobs run without the receivers .* restart .* no key", worker.log)
 
 
 @pytest.mark.parametrize("module", ["tasks", "views"])
@@ -330,3 +333,58 @@ def test_with_enough_time_the_last_alerts_reach_receivers_in_views(site):
 
     assert worker.wait() == 0
     assert worker.log.count("alert from store.views") == 1
+
+
+@pytest.mark.parametrize(
+    ("module", "setting", "flags"),
+    [
+        ("views", "", ""),
+        ("views", BRIDGE, ""),
+        pytest.param("views", BRIDGE, "--preload", marks=pytest.mark.linux),
+        pytest.param("feeds", "", "--preload", marks=pytest.mark.linux),
+        ("celery", BRIDGE, ""),
+        ("tasks", "", ""),
+    ],
+    ids=["views", "bridge", "preloaded bridge", "preloaded tags", "Celery app", "tasks"],
+)
+def test_a_module_that_configures_logging_does_not_silence_failures(site, module, setting, flags):
+    site.append("settings", f"{setting}\nimport logging\nlogging.getLogger('noisy')\nLOGGING = {{'version': 1}}")
+    site.append(module, "import logging.config\nlogging.config.dictConfig({'version': 1})")
+    site.append("tasks", "import logging\n@task\ndef fail(): logging.getLogger('noisy').error('noise'.upper()); 1 / 0")
+    call("tasks.fail")
+
+    worker = site.start(f"--burst {flags}")
+
+    assert worker.wait() == 0
+    assert "failed permanently" in worker.log and "NOISE" not in worker.log
+
+
+@pytest.mark.parametrize("flags", ["", PRELOAD])
+def test_the_named_celery_app_precedes_the_tasks_and_gets_those_of_other_apps(site, flags):
+    site.append("settings", BRIDGE)
+    site.append("celery", "import signal\nsignal.signal(signal.SIGTERM, signal.SIG_IGN)")
+    site.append(
+        "tasks", "from celery import current_app as app\napp.add_periodic_task(9e4, app.signature('x'), name='beat')"
+    )
+    site.append("feeds", "import celery\n@celery.Celery(set_as_current=False).task(name='late')\ndef late(): pass")
+    site.append(
+        "other_tasks",
+        "from django_pgqueue.registry import find\n@task\ndef find_late(): return find('celery:late').module_path",
+    )
+
+    worker = site.start(flags).wait_ready()
+
+    assert "beat" in declared_schedules()
+    assert result_of(call("other_tasks.find_late")) == "celery:late"
+    assert "executed twice" not in worker.log and "DuplicateTaskName" not in worker.log
+    os.kill(pid := worker.child_pid, signal.SIGTERM)
+    wait_until(lambda: worker.child_pid != pid)
+
+
+@pytest.mark.parametrize(("slots", "is_patched"), [(4, True), (4, False), (1, True)])
+def test_gevents_patches_get_a_warning_with_several_slots(monkeypatch, caplog, slots, is_patched):
+    monkeypatch.setitem(sys.modules, "gevent.monkey", SimpleNamespace(is_anything_patched=lambda: is_patched))
+
+    log_advice(worker_config(concurrency=slots))
+
+    assert ("gevent has patched" in caplog.text) == (is_patched and slots > 1)
