@@ -5,6 +5,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from django.db import models
+from django.db.models.expressions import RawSQL
 from django.utils import timezone
 
 from .core.conf import MAX_DATETIME, MIN_DATETIME, uses_time_zones
@@ -25,6 +26,18 @@ class RandomUUID(models.Func):
 
     function = "gen_random_uuid"
     output_field = models.UUIDField()
+
+
+class OwnRowExpression:
+    """Marks an expression by which no job comes to match because another has changed; see `models.selections`."""
+
+
+class OwnRowSubquery(OwnRowExpression, models.Subquery):
+    pass
+
+
+class OwnRowSQL(OwnRowExpression, RawSQL):
+    pass
 
 
 def clamp_timestamp(compiler: Any, sql: str, params: Sequence[Any]) -> tuple[str, tuple[Any, ...]]:

@@ -11,14 +11,18 @@ from typing import Any
 
 from django import forms
 from django.utils import timezone
+from django.utils.crypto import salted_hmac
 from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
 from django_pgqueue.core.masking import unmask
 from django_pgqueue.core.parsing import parse_duration, parse_json
-from django_pgqueue.core.times import parse_when
+from django_pgqueue.core.times import likely_mistake, parse_when
+from django_pgqueue.exceptions import JobBusy
 from django_pgqueue.models import Job
 from django_pgqueue.models.calls import UNREADABLE, Call, call_of, stored_json
+
+from .job_detail import load_job
 
 ONE_LINE_CHARS = 70
 
@@ -29,6 +33,9 @@ class ActionForm(forms.Form):
 
     def options(self) -> dict[str, Any]:
         return {name: value for name, value in self.cleaned_data.items() if value not in (None, "")}
+
+    def check_is_current(self, job: Job) -> None:
+        """Raise ``ValueError`` if *job* has changed since the form was shown. Call this in the action's transaction."""
 
     def offer_keep_time(self, help_text: str) -> None:
         """Add the checkbox for requeuing jobs that are scheduled for later."""
@@ -90,12 +97,14 @@ class RescheduleForm(ActionForm):
     def __init__(self, data: Any) -> None:
         super().__init__(data)
         self.fields["when"].help_text = gettext(
-            "A date and time in %(zone)s, such as 2030-05-17 09:30, or a delay from now, such as 2h. A time in the "
-            "past means now."
+            "A date and time in %(zone)s, such as 2030-05-17 09:30, or a delay from now, such as 2h. To start now, "
+            "use 0."
         ) % {"zone": timezone.get_current_timezone_name()}
 
     def clean_when(self) -> datetime | float:
         try:
+            if mistake := likely_mistake(self.cleaned_data["when"]):
+                raise forms.ValidationError(mistake)
             return parse_when(self.cleaned_data["when"])
         except ValueError as error:
             raise forms.ValidationError(str(error)) from None
@@ -150,12 +159,28 @@ class EditForm(ActionForm):
             self.fields["kwargs"] = JSONField(kwargs, call.kwargs, kind=dict, label=gettext("Keyword arguments"))
         else:
             self.fields.update((f"argument-{field.label}", field) for field in _argument_fields(call, args, kwargs))
+        self.fields["version"] = forms.CharField(initial=_version_of(job), required=False, widget=forms.HiddenInput)
+
+    def check_is_current(self, job: Job) -> None:
+        rows = Job.objects.using(job._state.db).filter(pk=job.pk)
+        is_locked = bool(rows.select_for_update(skip_locked=True, no_key=True).values_list("pk"))
+        if (current := load_job(rows)) is None:
+            return  # The action reports that.
+        if not is_locked:
+            raise JobBusy(f"Job {job.pk} is locked by another transaction.")
+        if _version_of(current) != (self.cleaned_data["version"] or _version_of(job)):
+            raise ValueError(
+                gettext(
+                    "The job's arguments have changed since you opened this form, so nothing was saved. Go back to "
+                    "the job, and edit it again."
+                )
+            )
 
     def options(self) -> dict[str, Any]:
+        arguments = {name: value for name, value in self.cleaned_data.items() if name != "version"}
         if self.is_raw:
-            return self.cleaned_data
+            return arguments
         args, kwargs = list(self._args), dict(self._kwargs)
-        arguments = dict(self.cleaned_data)
         others = {"keep_time": arguments.pop("keep_time")} if "keep_time" in arguments else {}
         for field_name, value in arguments.items():
             if (name := field_name.removeprefix("argument-")) in self._positional[: len(args)]:
@@ -163,6 +188,12 @@ class EditForm(ActionForm):
             elif value is not UNREADABLE:
                 kwargs[name] = value
         return {"args": args, "kwargs": kwargs, **others}
+
+
+def _version_of(job: Job) -> str:
+    """Identify the arguments of *job*. With a plain hash, a user could test guesses of a masked value."""
+    arguments = ascii([stored_json(job, "args"), stored_json(job, "kwargs")])
+    return salted_hmac(f"{__name__} {job.pk}", arguments, algorithm="sha256").hexdigest()
 
 
 def _argument_fields(call: Call, args: list[Any], kwargs: dict[str, Any]) -> Iterator[JSONField]:

@@ -320,3 +320,9 @@ KEY_HELD = ngettext_lazy(
     "%(count)d jobs were skipped because unfinished or just requeued jobs have the same keys.",
     "count",
 )
+NEW_TIME = _("New time: {time}.")
+BROUGHT_FORWARD = ngettext_lazy(
+    "%(count)d job scheduled for later was brought forward.",
+    "%(count)d jobs scheduled for later were brought forward.",
+    "count",
+)

@@ -39,13 +39,17 @@ from django_pgqueue.models import Job
 from django_pgqueue.models.calls import call_of
 from django_pgqueue.models.dependencies import failed_dependencies_of
 from django_pgqueue.models.effects import holding_effect
-from django_pgqueue.models.querysets import Changed, JobQuerySet, times_to_keep
+from django_pgqueue.models.pauses import missed_jobs_warning
+from django_pgqueue.models.querysets import Changed, JobQuerySet, reschedule_and_count, times_to_keep
+from django_pgqueue.models.selections import depends_only_on_own_row, exists_already
 from django_pgqueue.models.slices import has_id
+from django_pgqueue.models.statuses import stored_statuses
 
 from . import job_detail
 from .action_forms import ActionForm, EditForm, MoveForm, RequeueForm, RescheduleForm
 from .action_labels import (
     ACTIONS,
+    BROUGHT_FORWARD,
     BUSY,
     BUSY_ONE,
     CANCEL,
@@ -59,6 +63,7 @@ from .action_labels import (
     KEY_HELD_ONE,
     MOVE,
     NEW_KEY_HELD,
+    NEW_TIME,
     REFERENCED,
     REQUEUE,
     RESCHEDULE,
@@ -70,7 +75,7 @@ from .action_labels import (
 )
 from .changelist import JobChangeList, count_in
 from .display import datetime_html, seconds_between
-from .history import log_many
+from .history import log_many, operator_name
 from .readonly import ReadOnlyAdmin
 
 CONFIRMATION_THRESHOLD = 20  # more selected jobs than this require confirmation
@@ -304,19 +309,46 @@ class JobActionsAdmin(ReadOnlyAdmin):
     def _run_on_many(
         self, request: HttpRequest, queryset: models.QuerySet, action: ActionLabels, back_url: str
     ) -> HttpResponse | None:
+        self._warn_about_paused_tasks(request, action)
         is_confirmed = _is_confirmed(request)
         form = self._bulk_form(action, request.POST if is_confirmed else None)
         if (not form.is_valid()) if is_confirmed else _needs_confirmation(request, queryset, action):
             return self._confirmation(request, queryset, action, form, back_url)
         options = form.options() if is_confirmed else {}
         try:
-            self._change_many(request, self._parts(request, queryset, action), action, options)
+            change = partial(self._change_many, request, self._parts(request, queryset, action), action)
+            self._reporting_new_time(request, queryset, change, options)
         except ValueError as error:
             if action in HAVE_FORMS:
                 form.add_error(None, str(error))
                 return self._confirmation(request, queryset, action, form, back_url)
             self.message_user(request, str(error), messages.ERROR)
         return None
+
+    def _warn_about_paused_tasks(self, request: HttpRequest, action: ActionLabels) -> None:
+        statuses = set(action.from_statuses)
+        if status := request.GET.get("status"):
+            statuses &= set(stored_statuses(status))
+        names: Iterable[str] | None = request.GET.getlist("task") or None
+        if not selects_across(request):  # A job that is being postponed may no longer match the list's filters.
+            names = self.get_queryset(request).filter(pk__in=_selected(request)).values_list("task_path", flat=True)
+        if text := missed_jobs_warning(self.database, statuses, names):
+            self.message_user(request, text, messages.WARNING)
+
+    def _reporting_new_time(
+        self, request: HttpRequest, jobs: Any, change: Callable[[dict[str, Any]], Any], options: dict[str, Any]
+    ) -> Any:
+        """Return ``change(options)``. If that reschedules *jobs*, report their new time."""
+        if "when" not in options:
+            return change(options)
+        changed, time, brought_forward = reschedule_and_count(
+            jobs, options["when"], lambda time: change({"when": time})
+        )
+        if changed:
+            self.message_user(request, format_html(str(NEW_TIME), time=datetime_html(time)), messages.SUCCESS)
+        if brought_forward:
+            self.message_user(request, BROUGHT_FORWARD % {"count": brought_forward}, messages.WARNING)
+        return changed
 
     def _run_on_job(self, request: HttpRequest, job: Job, action: ActionLabels) -> HttpResponse | None:
         if (form := self._form_for_job(request, job, action)) is not None:
@@ -351,8 +383,10 @@ class JobActionsAdmin(ReadOnlyAdmin):
         """Show the form of *action* until it has been applied to *job*, so that no input is lost."""
         call = call_of(job)
         if form.is_valid():
+            jobs = self.get_queryset(request).filter(pk=job.pk)
+            change = partial(self._change_one, request, job, action, form=form)
             try:
-                if self._change_one(request, job, action, form.options()) is not None:
+                if self._reporting_new_time(request, jobs, change, form.options()) is not None:
                     return None
             except ValueError as error:
                 form.add_error(None, call.scrub(str(error)))
@@ -383,31 +417,44 @@ class JobActionsAdmin(ReadOnlyAdmin):
         self, request: HttpRequest, queryset: models.QuerySet, action: ActionLabels
     ) -> Sequence[models.QuerySet]:
         """Return the jobs to change, oldest slice first. Millions that match may be in other statuses."""
-        if not selects_across(request):
+        if not selects_across(request) or not depends_only_on_own_row(queryset):  # A subclass may add any filter.
             return [queryset]
         applicable = queryset.filter(status__in=action.from_statuses)
         # These look at all jobs together: to choose among equal keys, to apply a limit or a time, or to spare copies.
         if action in (REQUEUE, RESCHEDULE, RUN_AGAIN):
             return [applicable]
+        applicable = applicable.filter(exists_already(queryset))
         return list(self._changelist(request).parts(applicable))[::-1]
 
     def _change_many(
         self, request: HttpRequest, parts: Sequence[models.QuerySet], action: ActionLabels, options: dict[str, Any]
-    ) -> None:
-        options = {**options, "each_batch": partial(self._log_many, request, action), "by": request.user.get_username()}
+    ) -> Changed | None:
+        options = {**options, "each_batch": partial(self._log_many, request, action), "by": operator_name(request)}
         try:
             outcomes = [getattr(part, action.name)(**options) for part in parts]
-            self._report(request, action, Changed(*map(sum, zip(*outcomes, strict=True))))
         except IntegrityError:
             self.message_user(request, REFERENCED, messages.ERROR)
+            return None
+        total = Changed(*map(sum, zip(*outcomes, strict=True)))
+        self._report(request, action, total)
+        return total
 
-    def _change_one(self, request: HttpRequest, job: Job, action: ActionLabels, options: dict[str, Any]) -> Any:
+    def _change_one(
+        self,
+        request: HttpRequest,
+        job: Job,
+        action: ActionLabels,
+        options: dict[str, Any],
+        form: ActionForm | None = None,
+    ) -> Any:
         """Apply *action* and report it. Return the method's result, or ``None`` if it is worth trying again."""
         call = call_of(job)
         values = {"id": job.pk, "job_key": call.scrub(job.job_key or ""), "call": call}
         try:
             with transaction.atomic(using=job._state.db):
-                result = getattr(job, action.name)(**options, by=request.user.get_username())
+                if form is not None:
+                    form.check_is_current(job)
+                result = getattr(job, action.name)(**options, by=operator_name(request))
                 if result:
                     self.log_change(request, job, action.history % values)
         except JobBusy:

@@ -29,6 +29,7 @@ from django_pgqueue.core.states import Status
 from django_pgqueue.core.times import check_year
 from django_pgqueue.db import scan
 from django_pgqueue.db.base import Connection, fetch
+from django_pgqueue.functions import OwnRowSubquery
 from django_pgqueue.models import Job, slices
 from django_pgqueue.models.dependencies import dependencies_of, dependents_of
 from django_pgqueue.models.search import is_id
@@ -356,7 +357,9 @@ class DependenciesFilter(ExactFilter):
 
     def matching(self, queryset: models.QuerySet, value: str) -> models.QuerySet:
         job = queryset.model.objects.using(queryset.db).only("pk").filter(pk=value).first() if is_id(value) else None
-        return queryset.none() if job is None else queryset.filter(pk__in=self.related(job).values("pk"))
+        return (
+            queryset.none() if job is None else queryset.filter(pk__in=OwnRowSubquery(self.related(job).values("pk")))
+        )
 
 
 class DependentsFilter(DependenciesFilter):

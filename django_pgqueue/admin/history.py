@@ -6,6 +6,7 @@ from typing import Any
 from django.contrib.admin.models import CHANGE, LogEntry
 from django.contrib.contenttypes.models import ContentType
 from django.db import connections, router
+from django.http import HttpRequest
 
 from django_pgqueue.db.base import change
 from django_pgqueue.models import Job
@@ -39,3 +40,8 @@ def log_many(user_id: Any, database: str, job_ids: Iterable[int], message: str) 
         "object_reprs": [Job.title(pk, task_path)[:200] for pk, task_path in rows],
     }
     change(connection, HISTORY_SQL, parameters)
+
+
+def operator_name(request: HttpRequest) -> str:
+    """Return the name under which changes are recorded. A username may be any value, such as a phone number."""
+    return str(request.user.get_username())

@@ -18,6 +18,7 @@ from django_pgqueue.models import Pause, Worker
 from django_pgqueue.models.pauses import IS_ACTIVE
 
 from .display import datetime_html
+from .history import operator_name
 from .readonly import ReadOnlyAdmin
 
 
@@ -92,7 +93,7 @@ class PauseAdmin(ReadOnlyAdmin):
         hours = form.cleaned_data["hours"]
         seconds = None if hours is None else hours * 3_600
         connection = connections[self.database]
-        by = request.user.get_username()
+        by = operator_name(request)
         obj.pk = paused_queues.pause(connection, backend.alias, obj.queue_name, by, obj.note, seconds)
 
     @admin.action(permissions=["pause"], description=_("Resume selected %(verbose_name_plural)s"))

@@ -14,9 +14,10 @@ from django.utils.translation import gettext_lazy as _
 from django_pgqueue.core.parsing import parse_duration
 from django_pgqueue.db import paused_tasks
 from django_pgqueue.models import TaskPause
-from django_pgqueue.models.pauses import path_to_pause, unacknowledged_workers
+from django_pgqueue.models.pauses import beyond_pause, path_to_pause, unacknowledged_workers
 from django_pgqueue.problems.tasks import describe_pause, describe_unacknowledged
 
+from .history import operator_name
 from .readonly import ReadOnlyAdmin
 from .schedule_form import TaskInput
 
@@ -73,9 +74,11 @@ def pause_view(model_admin: ReadOnlyAdmin, request: HttpRequest) -> HttpResponse
     if not form.is_valid():
         page = {**model_admin.page_context(request, gettext("Pause a task")), "form": form}
         return TemplateResponse(request, "admin/django_pgqueue/job/pause_task.html", page)
-    values, by = form.cleaned_data, request.user.get_username()
+    values, by = form.cleaned_data, operator_name(request)
     paused_tasks.pause(connections[model_admin.database], values["task"], by, values["note"], values["duration"])
     model_admin.log_change(request, TaskPause(task_path=values["task"]), gettext("Paused."))
+    for warning in beyond_pause(form["task"].value(), values["task"], model_admin.database):
+        model_admin.message_user(request, warning, messages.WARNING)
     text = gettext("The task was paused. Workers stop starting it within a few seconds, and its running jobs finish.")
     return _back(model_admin, request, text, messages.SUCCESS)
 

@@ -5,7 +5,7 @@ from collections.abc import Callable
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from types import NoneType, SimpleNamespace, UnionType
-from typing import Any, Union, get_args, get_origin, get_type_hints
+from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
 from uuid import UUID
 
 from django.utils import timezone
@@ -45,6 +45,18 @@ def expects_date(function: Callable[..., Any], name: str) -> bool:
     hint = parameter and _resolve(parameter.annotation, function)
     members = get_args(hint) if get_origin(hint) in (Union, UnionType) else (hint,)
     return str not in members and (datetime in members or date in members)
+
+
+def expects_text(function: Callable[..., Any], name: str, *, or_none: bool) -> bool:
+    """Return whether the annotation of the parameter *name*, or else its default, shows that it takes only strings."""
+    if (parameter := read_signature(function).parameters.get(name)) is None:
+        return False
+    if parameter.annotation is parameter.empty:
+        return isinstance(parameter.default, str)
+    hint = _resolve(parameter.annotation, function)
+    if get_origin(hint) is Literal:
+        return all(isinstance(each, str) for each in get_args(hint))
+    return hint is str or (or_none and hint == str | None)
 
 
 def _resolve(annotation: Any, function: Callable[..., Any]) -> Any:

@@ -2,16 +2,18 @@
 
 import re
 from contextlib import suppress
-from datetime import UTC, date, datetime
+from datetime import UTC, date, datetime, timedelta
 
 from django.utils import dateparse, timezone
 from django.utils.translation import gettext
 
 from .conf import MAX_DATETIME
 from .parsing import Duration, parse_duration
+from .typed_values import check_clock_time
 
 MIN_YEAR = 1000
 
+_BARE_NUMBER = re.compile(r"[\d\s.,_+eE-]+")
 _TIME_OF_DAY = re.compile(r"\d+(:\d+)+")
 
 
@@ -21,15 +23,24 @@ def check_year(day: date) -> None:
         raise ValueError(gettext("Enter the year with four digits."))
 
 
+def parse_datetime(text: str) -> datetime | None:
+    """Return the date and time in *text*, or ``None`` if it has another form. Raise ``ValueError`` if it is invalid."""
+    if "-" not in text[1:]:  # Digits alone are seconds, although they could be an ISO date.
+        return None
+    if time := dateparse.parse_datetime(text.strip()):
+        check_clock_time(text)
+    return time
+
+
 def parse_when(value: datetime | Duration) -> datetime | float:
     """
     Return an aware datetime, or the seconds of a delay. Raise ``ValueError`` if *value* is neither.
 
     A time without an offset is in the current time zone, as in Django's forms.
     """
-    if isinstance(value, str) and "-" in value:  # Digits alone are seconds, although they could be an ISO date.
+    if isinstance(value, str):
         with suppress(ValueError):
-            value = dateparse.parse_datetime(value.strip()) or value
+            value = parse_datetime(value) or value
     if isinstance(value, datetime):
         return _aware(value)
     if not (isinstance(value, str) and _TIME_OF_DAY.fullmatch(value.strip())):  # It would be misread as a delay.
@@ -37,6 +48,17 @@ def parse_when(value: datetime | Duration) -> datetime | float:
             return parse_duration(value)
     text = gettext("Enter a date and time such as 2030-05-17 09:30, or a delay such as 2h, not %(value)s.")
     raise ValueError(text % {"value": f"{value!r:.80}"})
+
+
+def likely_mistake(value: datetime | Duration) -> str:
+    """Return why an operator may not have meant a *value* that `parse_when` accepts, or ""."""
+    when = parse_when(value)
+    if isinstance(when, datetime):
+        is_old = when < datetime.now(UTC) - timedelta(days=1)
+        return gettext("This date is more than a day in the past. To start now, use 0.") if is_old else ""
+    if when and _BARE_NUMBER.fullmatch(str(value)):
+        return gettext("A number alone means seconds. Add a unit, as in 30m, or give a date and time.")
+    return ""
 
 
 def _aware(time: datetime) -> datetime:

@@ -9,6 +9,7 @@ with the types of some keys or indexes, or an array with the one type of all ite
 A name only selects an entry of _PARSERS, so a row cannot name a class to import.
 """
 
+import re
 from collections.abc import Callable
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
@@ -20,6 +21,8 @@ from django.utils.dateparse import parse_duration
 from django.utils.duration import duration_iso_string
 
 TYPES = (UUID, date, time, timedelta, Decimal)  # a datetime is a date
+
+_HOUR_WITH_FRACTION = re.compile(r"(?<![\d:])\d\d[.,]\d")
 
 
 class TypedString(str):
@@ -82,6 +85,8 @@ def parse(text: str, type_name: str) -> Any:
     name, _, zone = type_name.partition(":")
     if name not in _PARSERS:
         raise ValueError(f"The type {type_name!r:.80} is unknown.")
+    if name in ("datetime", "time"):
+        check_clock_time(text)
     try:
         value = _PARSERS[name](text)
     except (ValueError, ArithmeticError):
@@ -89,6 +94,12 @@ def parse(text: str, type_name: str) -> Any:
     if value is None:
         raise ValueError(f"{text!r:.80} is not a valid {name}.")
     return _in_zone(value, zone) if zone and isinstance(value, datetime | time) else value
+
+
+def check_clock_time(text: str) -> None:
+    """Raise ``ValueError`` for a time such as 18.30, which ``fromisoformat()`` may read as 18:00:00.3."""
+    if _HOUR_WITH_FRACTION.search(text):
+        raise ValueError(f"{text!r:.80} is not a valid time. Write it as in 2030-05-17 18:30, with a colon.")
 
 
 _PARSERS: dict[str, Callable[[str], Any]] = {

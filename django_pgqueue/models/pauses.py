@@ -1,20 +1,26 @@
 """Paused queues, whether by an operator or by an outage, and paused tasks."""
 
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from datetime import timedelta
 
-from django.db import models
+from django.db import DatabaseError, connections, models
+from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
 from django_pgqueue import registry
+from django_pgqueue.core.backends import ConfiguredBackend, our_backends
 from django_pgqueue.core.conf import MAX_QUEUE_NAME_LENGTH
 from django_pgqueue.core.errors import storable_text
+from django_pgqueue.core.states import Status
+from django_pgqueue.core.text import manage_command
+from django_pgqueue.db import paused_tasks
 from django_pgqueue.db.paused_tasks import current_path
 from django_pgqueue.functions import ClockTimestamp
 
 from .databases import QueueQuerySet
 from .jobs import Job
-from .task_paths import task_hint, task_paths
+from .task_paths import paths_called, resolve_task_name, task_hint, task_paths
 from .workers import Worker
 
 FIRST_RELEASE_WITH_TASK_PAUSES = 8
@@ -87,15 +93,61 @@ def path_to_pause(name: str, using: str) -> str:
     for path in registry.paths_named(name):
         with suppress(registry.UnknownTask):
             return registry.find(path).module_path
-    known = {*task_paths(), *Job.objects.using(using).order_by("-pk").values_list("task_path", flat=True)[:RECENT_JOBS]}
-    found = {
-        current_path(path) for path in known if path in registry.paths_named(name) or registry.name_of(path) == name
-    }
-    if len(found) > 1:
-        raise ValueError(f"Several tasks are called {name!r}. Specify one of: {', '.join(sorted(found))}.")
-    if not found:
+    known = task_paths() | _recent_paths(using)
+    if (found := resolve_task_name(name, known, current_path)) is None:
         raise ValueError(f"Unknown task {name!r:.200}.{task_hint(name, known)}")
-    return found.pop()
+    return found
+
+
+def beyond_pause(name: str, path: str, using: str) -> Iterator[str]:
+    """Yield a sentence for the jobs that an operator may mean by *name*, but that the pause of *path* doesn't reach."""
+    known = task_paths() | _recent_paths(using)
+    namesakes = {*map(current_path, paths_called(name.strip(), known) | paths_called(path, known))}
+    for other in sorted(namesakes - _paused_paths(using) - {path}):
+        yield gettext("%(task)s has the same name, and needs a pause of its own.") % {"task": other}
+    for backend in our_backends():
+        if not backend.uses_database(using) and _may_start(backend, path):
+            yield gettext(
+                "The pause doesn't reach the backend %(backend)s, which uses another database. Run %(command)s"
+            ) % {"backend": backend.alias, "command": manage_command("pgqueue pause-task", path, backend=backend.alias)}
+
+
+def _may_start(backend: ConfiguredBackend, path: str) -> bool:
+    """Return whether the task at *path* has jobs in *backend*, or will have, and isn't paused there."""
+    is_declared = False
+    with suppress(registry.UnknownTask):
+        is_declared = registry.find(path).backend == backend.alias
+    try:
+        return (is_declared or path in _recent_paths(backend.database)) and path not in _paused_paths(backend.database)
+    except DatabaseError:  # The pause itself has succeeded.
+        return True
+
+
+def missed_jobs_warning(using: str, statuses: Collection[str], names: Iterable[str] | None) -> str:
+    """
+    Return a warning if an action on jobs in *statuses* may miss some, because workers are postponing them.
+
+    *names* are those of the selected tasks, or ``None`` if they aren't known.
+    """
+    paused = _paused_paths(using) if {Status.PENDING, Status.BLOCKED} & {*statuses} else set()
+    if paused and names is not None:
+        paused = {
+            path for name in set(names) for each in (name, current_path(name)) for path in paths_called(each, paused)
+        }
+    if not paused:
+        return ""
+    return gettext(
+        "The selection may include jobs of a paused task (%(tasks)s). Workers claim those briefly to postpone them, "
+        "so an action can miss some. To reach them all, pause their queue too before you run it."
+    ) % {"tasks": ", ".join(sorted(paused))}
+
+
+def _paused_paths(using: str) -> set[str]:
+    return {each.task_path for each in paused_tasks.pauses(connections[using])}
+
+
+def _recent_paths(using: str) -> set[str]:
+    return set(Job.objects.using(using).order_by("-pk").values_list("task_path", flat=True)[:RECENT_JOBS])
 
 
 def unacknowledged_workers(using: str, task_path: str, *, after_seconds: float = 0) -> list[str]:

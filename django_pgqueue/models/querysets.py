@@ -23,7 +23,7 @@ from django_pgqueue.core.parsing import (
     parse_integer,
     parse_status,
 )
-from django_pgqueue.core.states import FINISHED, LIVE, Status
+from django_pgqueue.core.states import FINISHED, LIVE, WAITING, Status
 from django_pgqueue.core.times import parse_when
 from django_pgqueue.db import actions, edits, pruning
 from django_pgqueue.db.base import execute, fetch, is_lock_conflict, sqlstate_of
@@ -31,7 +31,8 @@ from django_pgqueue.db.batches import bounded_waits
 from django_pgqueue.db.rescheduling import Rescheduler
 
 from .databases import M, QueueQuerySet, jobs_database
-from .task_paths import task_paths
+from .selections import Batch, Selection
+from .task_paths import resolve_task_name, task_paths
 
 BATCH_ROWS = 1_000  # how many jobs an action changes in one transaction
 
@@ -62,7 +63,6 @@ class Changed(NamedTuple):
 
 
 EachBatch = Callable[[set[int]], object]
-Batch = dict[int, str]  # The status in which each job was selected, by id.
 
 
 class JobQuerySet(QueueQuerySet[M]):
@@ -74,7 +74,8 @@ class JobQuerySet(QueueQuerySet[M]):
     Actions work in batches, each in its own transaction unless the caller has one open. They don't wait for locks: jobs
     that another transaction has locked are counted as busy. *each_batch* is called in each batch's transaction with the
     ids of the changed jobs, so that its writes commit together with the change. *by* names the operator in the jobs'
-    history. A job whose status changes before it is locked is skipped unless it still matches the filters.
+    history. A job whose status changes before it is locked is skipped unless it still matches the filters. The
+    filters may depend on other jobs; see `selections`.
     """
 
     _is_dry_run = False
@@ -100,11 +101,9 @@ class JobQuerySet(QueueQuerySet[M]):
             raise TypeError(f"for_task() takes a task or its dotted path, not {task!r:.80}.")
         path = task if isinstance(task, str) else task.module_path
         if registry.name_of(path) == path:
-            found = sorted(each for each in task_paths() if registry.name_of(each) == path)
-            if len(found) != 1:
-                advice = f"Specify one of: {', '.join(found)}." if found else "Specify a dotted path."
-                raise ValueError(f"{'Several tasks are' if found else 'No task is'} called {path!r:.80}. {advice}")
-            [path] = found
+            if (found := resolve_task_name(path, task_paths())) is None:
+                raise ValueError(f"No task is called {path!r:.80}. Specify a dotted path.")
+            path = found
         return self.filter(task_path=path)
 
     @alters_data
@@ -146,7 +145,8 @@ class JobQuerySet(QueueQuerySet[M]):
         Jobs with an order key are skipped if their priority would change, because it is part of their position. Raise
         ``ValueError`` for an invalid priority, or a queue that the jobs' backend doesn't have.
         """
-        return self._change(self._move_action(queue_name, priority), each_batch, by)
+        selection = self._select(actions.MOVE_STATUSES)
+        return self._change(self._move_action(queue_name, priority, selection), each_batch, by, selection)
 
     @alters_data
     def edit(
@@ -209,7 +209,7 @@ class JobQuerySet(QueueQuerySet[M]):
         transaction has inserted counts as busy, and so may other jobs of its batch.
         """
         if limit is None and spread is None:
-            return self._change(actions.requeue_with(keep_time), each_batch, by, self._superseded(actions.REQUEUE))
+            return self._change_one_per_key(actions.requeue_with(keep_time), each_batch, by)
         limit = None if limit is None else parse_integer(limit, "limit", minimum=1)
         seconds = 0 if spread is None else parse_duration(spread, "spread")
         return self._requeue_gradually(limit, seconds, keep_time, each_batch, by)
@@ -232,13 +232,14 @@ class JobQuerySet(QueueQuerySet[M]):
         """
         using = self._write_alias
         editor = editor_for(changes, args, kwargs, keep_time)
+        selection = self._select(editor.action.from_statuses)
         keyed = [
             (job.id, job.task_path, job.keys.job_key, job.if_exists)
-            for batch in self.using(using)._batches(status__in=actions.REQUEUE.from_statuses)
+            for batch in selection.batches(only_applicable=True)
             for job in editor.preview(connections[using], [*batch])
             if job.keys.job_key is not None
         ]
-        return self._change(editor.action, each_batch, by, self._left_out(keyed))
+        return self._change(editor.action, each_batch, by, selection, self._left_out(keyed))
 
     @alters_data
     def run_again(self, each_batch: EachBatch | None = None, *, by: str = "") -> Changed:
@@ -247,10 +248,7 @@ class JobQuerySet(QueueQuerySet[M]):
 
         Job keys are respected as by `requeue`. See `Job.run_again` for what is copied.
         """
-        jobs = self._filterable()
-        # A copy may finish before the last batch is read, and must not be copied in turn.
-        jobs = jobs.filter(pk__lte=self._all().order_by("-pk").values_list("pk", flat=True).first() or 0)
-        return jobs._change(actions.RUN_AGAIN, each_batch, by, jobs._superseded(actions.RUN_AGAIN))
+        return self._change_one_per_key(actions.RUN_AGAIN, each_batch, by)
 
     @alters_data
     def discard(self, each_batch: EachBatch | None = None, *, by: str = "") -> Changed:
@@ -281,31 +279,32 @@ class JobQuerySet(QueueQuerySet[M]):
             output_field=models.DateTimeField(),
         )
         deleted = 0
-        for batch in self.using(using)._batches(status__in=statuses, finished_at__lt=age):
+        for batch in self._select(statuses, finished_at__lt=age).batches(only_applicable=True):
             with transaction.atomic(using=using, savepoint=self._is_dry_run):
                 deleted += pruning.delete_finished(connections[using], [*batch], statuses, seconds, keep_blocking=True)
                 if self._is_dry_run:
                     transaction.set_rollback(True, using=using)
         return deleted
 
-    def _move_action(self, queue_name: str | None, priority: int | None) -> actions.Action:
+    def _move_action(
+        self, queue_name: str | None, priority: int | None, selection: Selection | None = None
+    ) -> actions.Action:
         """Validate the arguments of `move`."""
         if queue_name is None and priority is None:
             raise ValueError("Give a queue or a priority to move the jobs to.")
         if priority is not None:
             priority = parse_integer(priority, "The priority", minimum=-100, maximum=100)
         if queue_name is not None:
-            self._validate_queue(queue_name)
+            self._validate_queue(queue_name, selection or self._select(actions.MOVE_STATUSES))
         return actions.move_to(queue_name, priority)
 
-    def _validate_queue(self, name: str) -> None:
+    def _validate_queue(self, name: str, selection: Selection) -> None:
         if not is_queue_name(name):
             raise ValueError(f"A queue name must have 1 to {MAX_QUEUE_NAME_LENGTH} characters, not {name!r:.80}.")
         backends = [backend for backend in our_backends() if backend.uses_database(self._write_alias)]
         lacking = [backend for backend in backends if backend.queues and name not in backend.queues]
         for backend in lacking:
-            jobs = self._filterable().filter(backend=backend.alias, status__in=actions.MOVE_STATUSES)
-            if lacking == backends or jobs.exists():
+            if lacking == backends or selection.applicable.filter(backend=backend.alias).exists():
                 raise ValueError(
                     f"The queue {name!r} is not in TASKS[{backend.alias!r}]['QUEUES']. "
                     f"Use one of: {', '.join(sorted(map(str, backend.queues)))}."
@@ -315,21 +314,21 @@ class JobQuerySet(QueueQuerySet[M]):
         self, limit: int | None, seconds: float, keep_time: bool, each_batch: EachBatch | None, by: str
     ) -> Changed:
         using = self._write_alias
-        jobs, key_held = self._requeue_order()
+        selection = self._select(actions.REQUEUE.from_statuses)
+        jobs, key_held = self._requeue_order(selection.applicable)
         jobs = jobs[:limit]
         [(start,)] = fetch(connections[using], "SELECT date_part('epoch', clock_timestamp())", {})
         due_times = {
             job.pk: start + seconds * index / len(jobs) for index, job in enumerate(jobs) if not job.lane_waits
         }
         action = actions.requeue_with(keep_time, due_times)
-        batches = _chunks([(job.pk, job.status) for job in jobs])
-        results = [self._apply(action, batch, each_batch, by) for batch in batches]
+        batches = selection.split([(job.pk, job.status) for job in jobs])
+        results = [self._apply(action, selection, batch, each_batch, by) for batch in batches]
         return _add(Changed(0, 0, 0, key_held), *results)
 
-    def _requeue_order(self) -> tuple[list[Any], int]:
+    def _requeue_order(self, jobs: models.QuerySet) -> tuple[list[Any], int]:
         """Return the jobs that can be requeued, sorted like an ordered group, and how many can't for their keys."""
-        jobs = self._filterable().filter(status__in=actions.REQUEUE.from_statuses).order_by()
-        superseded = jobs._superseded(actions.REQUEUE)
+        superseded = self._superseded(jobs)
         live = self._all().filter(status__in=LIVE, task_path=OuterRef("task_path"), job_key=OuterRef("job_key"))
         # Counted, because with a LIMIT the planner may scan the table for the first match.
         holders = Subquery(live.values(count=models.Func("pk", function="count")))
@@ -341,9 +340,13 @@ class JobQuerySet(QueueQuerySet[M]):
                 by_key.setdefault((row.task_path, row.job_key or row.pk), row)
         return list(by_key.values()), len(rows) - len(by_key)
 
-    def _superseded(self, action: actions.Action) -> set[int]:
-        """Return the ids of the jobs for *action* whose call is replaced by a later job of this queryset."""
-        keyed = self._filterable().filter(status__in=action.from_statuses, job_key__isnull=False).order_by()
+    def _change_one_per_key(self, action: actions.Action, each_batch: EachBatch | None, by: str) -> Changed:
+        selection = self._select(action.from_statuses)
+        return self._change(action, each_batch, by, selection, self._superseded(selection.applicable))
+
+    def _superseded(self, jobs: models.QuerySet) -> set[int]:
+        """Return the ids of the *jobs* whose call is replaced by a later one of them."""
+        keyed = jobs.filter(job_key__isnull=False)
         return self._left_out(keyed.values_list("pk", "task_path", "job_key", "if_exists"))
 
     def _left_out(self, keyed: Iterable[tuple[int, str, str, str | None]]) -> set[int]:
@@ -357,25 +360,33 @@ class JobQuerySet(QueueQuerySet[M]):
         self, changer: edits.Editor | Rescheduler, each_batch: EachBatch | None, by: str
     ) -> Changed:
         using = self._write_alias
-        for batch in self.using(using)._batches(status__in=changer.action.from_statuses):
+        selection = self._select(changer.action.from_statuses)
+        for batch in selection.batches(only_applicable=True):
             changer.preview(connections[using], [*batch])
-        return self._change(changer.action, each_batch, by)
+        return self._change(changer.action, each_batch, by, selection)
 
     def _change(
-        self, action: actions.Action, each_batch: EachBatch | None, by: str, superseded: Collection[int] = ()
+        self,
+        action: actions.Action,
+        each_batch: EachBatch | None,
+        by: str,
+        selection: Selection | None = None,
+        superseded: Collection[int] = (),
     ) -> Changed:
-        using = self._write_alias
-        total = Changed(0, 0, 0)
-        for batch in self.using(using)._batches():
+        selection = selection or self._select(action.from_statuses)
+        total = Changed(0, 0, skipped=selection.omitted)
+        for batch in selection.batches(only_applicable=False):
             kept = {job_id: status for job_id, status in batch.items() if job_id not in superseded}
             left_out = Changed(0, 0, 0, key_held=len(batch) - len(kept))
-            total = _add(total, left_out, self._apply(action, kept, each_batch, by))
+            total = _add(total, left_out, self._apply(action, selection, kept, each_batch, by))
         return total
 
-    def _apply(self, action: actions.Action, batch: Batch, each_batch: EachBatch | None, by: str) -> Changed:
+    def _apply(
+        self, action: actions.Action, selection: Selection, batch: Batch, each_batch: EachBatch | None, by: str
+    ) -> Changed:
         ids = [*batch]
         if not self._is_dry_run:
-            action = actions.while_selected(action, batch, self._still_selected)
+            action = actions.while_selected(action, batch, selection.still_selected)
             return _change_batch(action, self._write_alias, ids, each_batch, by)
         changeable, key_held = action.count_unchanged(connections[self._write_alias], ids)
         running = self._all().filter(pk__in=ids, status=Status.RUNNING).count() if action is actions.CANCEL else 0
@@ -385,39 +396,13 @@ class JobQuerySet(QueueQuerySet[M]):
         jobs = type(self)(self.model, using=self._write_alias)
         return jobs.dry_run() if self._is_dry_run else jobs
 
-    def _filterable(self) -> Self:
-        """Return these jobs on the database for writes. Django can't filter a slice, so its ids are read first."""
-        jobs = self.using(self._write_alias)
-        return self._all().filter(pk__in=list(jobs.values_list("pk", flat=True))) if jobs.query.is_sliced else jobs
+    def _select(self, statuses: Collection[str], **conditions: Any) -> Selection:
+        return Selection(self.using(self._write_alias), BATCH_ROWS, status__in=statuses, **conditions)
 
     @property
     def _write_alias(self) -> str:
         # Not `db`, which may be a replica.
         return self._db or jobs_database(self.model)  # type: ignore[attr-defined]
-
-    def _batches(self, **conditions: Any) -> Iterable[Batch]:
-        """
-        Yield the jobs of this queryset in batches of ascending ids, reading each batch lazily.
-
-        *conditions* filter the jobs, unless the queryset is sliced, because Django can't filter a slice.
-        """
-        if self.query.is_sliced:
-            yield from _chunks(sorted(set(self.values_list("pk", "status"))))
-            return
-        last = 0
-        rows = self.filter(**conditions).order_by("pk").values_list("pk", "status")
-        rows.query.standard_ordering = True  # undoes a reverse(), which order_by() does not
-        while batch := dict(rows.filter(pk__gt=last)[:BATCH_ROWS]):
-            yield batch
-            last = max(batch)
-
-    def _still_selected(self, ids: set[int]) -> set[int]:
-        """Return those of *ids* that match the filters now, whatever their position relative to a slice."""
-        jobs = self.using(self._write_alias)
-        jobs.query.clear_limits()
-        if not jobs.query.combinator:  # Django can't filter a union.
-            jobs = jobs.filter(pk__in=ids)
-        return ids.intersection(jobs.order_by().values_list("pk", flat=True))
 
 
 def editor_for(
@@ -435,6 +420,18 @@ def editor_for(
 def rescheduler_for(when: datetime | Duration, using: str) -> Rescheduler:
     """Validate the argument of ``reschedule()``."""
     return Rescheduler.to(parse_when(when), connections[using])
+
+
+def reschedule_and_count(
+    jobs: JobQuerySet, when: datetime | Duration, reschedule: Callable[[datetime], Any]
+) -> tuple[Any, datetime, int]:
+    """Call *reschedule* with the time for *when*. Return its result, the time, and how many *jobs* it made earlier."""
+    time = rescheduler_for(when, jobs.db).time
+    later = jobs.filter(status__in=WAITING, available_at__gt=time).filter(available_at__gt=Now()).dry_run()
+    count = later.reschedule(time).changed
+    if not (changed := reschedule(time)):
+        return changed, time, 0
+    return changed, time, max(count - later.reschedule(time).changed, 0) if changed.busy else count
 
 
 def times_to_keep(jobs: models.QuerySet) -> dict[int, datetime]:
@@ -501,7 +498,3 @@ def _change_some(action: actions.Action, using: str, ids: Sequence[int], by: str
 def is_conflict(error: OperationalError) -> bool:
     """Whether *error* is a lock conflict or, above Read Committed, a serialization failure."""
     return is_lock_conflict(error) or sqlstate_of(error) == "40001"
-
-
-def _chunks(rows: list[tuple[int, str]]) -> Iterable[Batch]:
-    return (dict(rows[start : start + BATCH_ROWS]) for start in range(0, len(rows), BATCH_ROWS))

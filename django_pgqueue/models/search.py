@@ -21,6 +21,7 @@ from django_pgqueue import registry
 from django_pgqueue.core.errors import storable_text
 from django_pgqueue.core.masking import MASK, leaves
 from django_pgqueue.core.states import Status
+from django_pgqueue.functions import OwnRowSubquery
 
 from .calls import CALL_COLUMNS, PREVIEW_BYTES, UNREADABLE, Call, call_of, with_json_text
 from .jobs import JobAttempt
@@ -183,7 +184,7 @@ def with_last_error(jobs: models.QuerySet, column: str, value: str) -> models.Qu
     """Filter *jobs* to those whose last failed attempt has *value* as its ``error_class`` or ``fingerprint``."""
     last = JobAttempt.objects.filter(job=models.OuterRef("pk")).order_by("-claim_version").values(column)[:1]
     without_attempts = UNKNOWN_FINGERPRINT if column == "fingerprint" else None
-    found = Coalesce(models.Subquery(last), models.Value(without_attempts), output_field=models.TextField())
+    found = Coalesce(OwnRowSubquery(last), models.Value(without_attempts), output_field=models.TextField())
     is_short_name = column == "error_class" and "." not in value
     return jobs.filter(EndsWith(found, f".{value}") if is_short_name else Exact(found, value))
 
@@ -195,7 +196,7 @@ def is_id(text: str) -> bool:
 def _in_group(jobs: models.QuerySet, lane: str) -> models.QuerySet:
     live = jobs.filter(status__in=(Status.PENDING, Status.BLOCKED, Status.RUNNING))  # as in the index on lane
     if lane.startswith(ID_PREFIX) and is_id(lane[1:]):
-        return live.filter(lane=models.Subquery(jobs.model.objects.filter(pk=int(lane[1:])).values("lane")[:1]))
+        return live.filter(lane=OwnRowSubquery(jobs.model.objects.filter(pk=int(lane[1:])).values("lane")[:1]))
     rows = live.filter(lane=lane)
     # A group may be named after a secret, such as the API key that its rate limit is for.
     sample = with_json_text(rows.only("task_path").order_by("lane"), columns=CALL_COLUMNS)[:1]

@@ -10,7 +10,8 @@ from typing import Any, NamedTuple
 
 from django.core.exceptions import EmptyResultSet
 from django.db import connections, models
-from django.db.models.expressions import RawSQL
+
+from django_pgqueue.functions import OwnRowSQL
 
 SLICE_ROWS = 50_000
 
@@ -63,7 +64,7 @@ def search(rows: models.QuerySet, limit: int, *, everywhere: bool, last_id: int 
 
 def has_id(ids: Iterable[int]) -> models.Q:
     """Return a condition for *ids*. One array is much faster to send than a parameter for each ID."""
-    return models.Q(pk__in=RawSQL("SELECT unnest(%s::bigint[])", [f"{{{','.join(map(str, ids))}}}"]))
+    return models.Q(pk__in=OwnRowSQL("SELECT unnest(%s::bigint[])", [f"{{{','.join(map(str, ids))}}}"]))
 
 
 def first_ids(rows: models.QuerySet, limit: int) -> list[int]:

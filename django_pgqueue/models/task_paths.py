@@ -1,7 +1,7 @@
 """The tasks that an operator may name: those of the installed apps."""
 
 import sys
-from collections.abc import Iterable
+from collections.abc import Callable, Collection, Iterable
 from functools import cache, lru_cache
 from importlib import import_module
 
@@ -16,6 +16,24 @@ def task_paths() -> frozenset[str]:
     """Return the paths of the installed apps' tasks: in ``tasks`` modules, and in others that have been imported."""
     _import_task_modules()
     return _imported_task_paths(len(sys.modules))
+
+
+def paths_called(name: str, paths: Iterable[str]) -> set[str]:
+    """Return those of *paths* that an operator may mean by *name*: a path with or without its prefix, or a function."""
+    full_names = registry.paths_named(name)
+    return {path for path in paths if path in full_names or registry.name_of(path) == name}
+
+
+def resolve_task_name(name: str, paths: Collection[str], current_path: Callable[[str], str] = str) -> str | None:
+    """
+    Return the one of *paths* that is called *name*, if any. Raise ``ValueError`` for several, unless one is *name*.
+
+    *current_path* translates a task's former paths, so that they count as one.
+    """
+    found = sorted({*map(current_path, {name} if name in paths else paths_called(name, paths))})
+    if len(found) > 1:
+        raise ValueError(f"Several tasks are called {name!r:.80}. Specify one of: {', '.join(found)}.")
+    return found[0] if found else None
 
 
 def task_hint(name: str, paths: Iterable[str]) -> str:

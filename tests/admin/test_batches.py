@@ -40,7 +40,7 @@ def as_a_dry_run(admin, name, options):
 
 def in_the_admin(admin, name, options):
     response = run_action(admin, name, Job(pk=0), query="?queue=default", select_across="1", confirmed="yes", **options)
-    return messages_of(response), len(history())
+    return [each for each in messages_of(response) if "New time" not in each[1]], len(history())
 
 
 def make_jobs_in_every_status():

@@ -1,8 +1,9 @@
-"""Find a cancelled job by its date and requeue it without running it early, on a wide and a narrow screen."""
+"""Correct jobs without running them early by mistake, on a wide and a narrow screen."""
 
 import pytest
 
 from tests.support.admin_pages import LIST, NOON, make_job
+from tests.support.app.action_tasks import latest
 from tests.support.helpers import row
 from tests.support.rows import HOUR, from_now
 
@@ -33,3 +34,25 @@ def test_a_job_is_found_by_date_and_keeps_its_time(visit, width):
         page.get_by_role("button", name="Requeue").click()
 
     assert row(job.pk, "status", "available_at") == ("pending", job.available_at)
+
+
+@pytest.mark.parametrize("width", [1280, 375])
+def test_the_forms_explain_refusals_and_warn_about_an_earlier_time(visit, width):
+    def submit(label, text, button, message):
+        page.get_by_label(label).fill(text)
+        with page.expect_navigation():
+            page.get_by_role("button", name=button).click()
+        assert page.get_by_text(message).is_visible()
+        assert violations(page) == []
+
+    later = latest.using(run_after="30d")
+    job_id = later.enqueue(7, "old").id
+    page = visit(viewport={"width": width, "height": 800})
+
+    page.goto(f"{LIST}{job_id}/edit/")
+    later.enqueue(7, "newer")
+    submit("note", "edited", "Save", "nothing was saved")
+
+    page.goto(f"{LIST}{job_id}/reschedule/")
+    submit("New time", "1830", "Reschedule", "Add a unit")
+    submit("New time", "2h", "Reschedule", "was brought forward")

@@ -2,6 +2,7 @@
 
 import json
 import time
+from pathlib import PurePath
 from types import SimpleNamespace
 
 import pytest
@@ -12,12 +13,12 @@ from django.db import connection, connections
 from django_pgqueue.core.outcomes import Postponed
 from django_pgqueue.db import paused_tasks
 from django_pgqueue.management.subcommands import paused_tasks as subcommand
-from django_pgqueue.models import Job, TaskPause, Worker
+from django_pgqueue.models import Job, Pause, TaskPause, Worker
 from django_pgqueue.monitoring.prometheus import StatsCollector
 from django_pgqueue.monitoring.wait_reasons import task_pause
-from tests.support.admin_pages import LIST, OVERVIEW, make_job, messages_of, page_of, text_of
+from tests.support.admin_pages import LIST, OVERVIEW, make_job, messages_of, page_of, run_action, text_of
 from tests.support.app.paused_tasks import harmful
-from tests.support.helpers import backend, claim_one, enqueue, here
+from tests.support.helpers import backend, claim_one, enqueue, here, new_job
 from tests.support.monitoring import append, problems, register_fake_worker
 from tests.support.roles import worker_role as worker_role
 from tests.support.rows import ago, locked
@@ -280,3 +281,64 @@ def test_the_health_check_lists_the_pause_in_its_columns(capsys):
     output = capsys.readouterr().out
     assert "ok      database    The database" in output
     assert "ok      paused_task The task" in output
+
+
+@pytest.mark.parametrize(
+    ("command", "warns"),
+    [
+        ("hold --all", True),
+        ("hold --task harmful --json", True),
+        (f"reschedule --to 2h --task {FORMER} --dry-run", True),
+        ("hold {paused}", True),
+        ("hold {other}", False),
+        (f"hold --task {OTHER}", False),
+        ("cancel --status held", False),
+        ("requeue --all", False),
+    ],
+)
+def test_an_action_says_if_it_may_miss_jobs_of_a_paused_task(pgqueue, command, warns):
+    ids = {"paused": enqueue(task_path=PATH), "other": enqueue(task_path=OTHER)}
+    paused_tasks.pause(connection, PATH, "ann")
+
+    pgqueue(*command.format(**ids).split())
+
+    assert ("pause their queue too" in pgqueue.errors) == warns
+
+
+@pytest.mark.parametrize("path", [PATH, OTHER])
+@pytest.mark.parametrize("data", [{}, {"select_across": "1"}, {"select_across": "1", "confirmed": "yes"}])
+def test_the_admin_says_so_too(admin, path, data):
+    job = Job(pk=enqueue(task_path=path))
+    paused_tasks.pause(connection, PATH, "ann")
+
+    page = run_action(admin, "hold", job, query=f"?task={path}", **data)
+
+    assert ("pause their queue too" in text_of(page)) == (path == PATH)
+
+
+@pytest.mark.django_db(transaction=True, databases=["default", "other"])
+def test_a_pause_names_a_backend_in_another_database_that_has_the_task(pgqueue, admin, settings):
+    settings.TASKS = {"default": backend(), "far": backend(DATABASE="other")}
+    pgqueue("pause-task", PATH, "--backend", "far")
+    assert "doesn't reach the backend default" in pgqueue.errors
+    pgqueue("resume-task", PATH, "--backend", "far")
+    pgqueue("pause-task", PATH)
+    assert pgqueue.errors == ""
+
+    Job.objects.db_manager("other").enqueue(new_job(task_path=PATH, backend="far"))
+
+    assert f"pause-task {PATH} --backend far" in text_of(admin.post(f"{LIST}tasks/pause/", {"task": PATH}, follow=True))
+    pgqueue("pause-task", PATH, "--backend", "far")
+    assert pgqueue.errors == ""
+
+
+def test_a_username_need_not_be_a_string(admin, monkeypatch):
+    monkeypatch.setattr(User, "get_username", lambda user: PurePath("+12025550123"))
+    monkeypatch.setattr(User, "__str__", lambda user: "Ann")
+
+    admin.post(f"{LIST}tasks/pause/", {"task": PATH})
+    admin.post(f"{OVERVIEW}pause/add/", {"queue_name": "default"})
+    run_action(admin, "hold", Job(pk=enqueue()))
+
+    names = [TaskPause.objects.get().paused_by, Pause.objects.get().paused_by, Job.objects.get().history_entries[0].by]
+    assert names == ["+12025550123"] * 3

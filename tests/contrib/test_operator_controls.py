@@ -3,9 +3,10 @@
 import pytest
 from django.core.management import call_command
 
-from django_pgqueue.models import Job, querysets
+from django_pgqueue.models import Job, TaskPause, querysets
 from django_pgqueue.testing import advance_time, run_jobs
-from tests.support.helpers import claim_one
+from tests.support.app.tasks import add
+from tests.support.helpers import claim_one, enqueue
 
 from .project import tasks
 
@@ -64,3 +65,16 @@ def test_purge_spares_a_task_that_has_just_started(app, monkeypatch):
 
     assert app.control.purge() == 0
     assert Job.objects.get().status == "running"
+
+
+@pytest.mark.django_db
+def test_a_native_and_a_celery_task_of_one_name_are_paused_and_resumed_separately(capsys):
+    paths = [add.module_path, f"celery:{add.module_path}"]
+    enqueue(task_path=paths[1])
+
+    for path in paths:
+        call_command("pgqueue", "pause-task", path)
+    call_command("pgqueue", "resume-task", paths[0])
+
+    assert capsys.readouterr().err == f"Warning: {paths[1]} has the same name, and needs a pause of its own.\n"
+    assert TaskPause.objects.get().task_path == paths[1]

@@ -83,14 +83,14 @@ def test_jobs_are_locked_before_the_selection_is_checked_again():
 def test_pruning_spares_a_job_that_has_left_the_selected_status(monkeypatch):
     moved, _ = enqueue_jobs(2)
     Job.objects.cancel()
-    batches = querysets.JobQuerySet._batches
+    batches = querysets.Selection.batches
 
     def read_then_change(jobs, **conditions):
         for batch in batches(jobs, **conditions):
             Job.objects.filter(pk=moved).update(status="failed")
             yield batch
 
-    monkeypatch.setattr(querysets.JobQuerySet, "_batches", read_then_change)
+    monkeypatch.setattr(querysets.Selection, "batches", read_then_change)
 
     assert Job.objects.prune(0, statuses=["cancelled"]) == 1
     assert Job.objects.get().pk == moved

@@ -2,23 +2,33 @@
 
 import argparse
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple
 
 from django.core.management.base import CommandError, CommandParser
 
+from django_pgqueue import registry
+from django_pgqueue.core.annotations import expects_text
+from django_pgqueue.core.formatting import to_local_time
 from django_pgqueue.core.parsing import parse_duration, parse_integer, parse_json
 from django_pgqueue.core.states import WAITING, Status
+from django_pgqueue.core.times import likely_mistake
 from django_pgqueue.db import actions
 from django_pgqueue.models import Job
 from django_pgqueue.models.calls import calls_by_id
 from django_pgqueue.models.dependencies import failed_dependencies_of
-from django_pgqueue.models.querysets import Changed, JobQuerySet, times_to_keep
+from django_pgqueue.models.pauses import missed_jobs_warning
+from django_pgqueue.models.querysets import Changed, JobQuerySet, reschedule_and_count, times_to_keep
+from django_pgqueue.models.statuses import stored_statuses
 
-from ..arguments import Merge, add_option, check_queues, parsed_by
+from ..arguments import Merge, add_option, as_list, check_queues, parsed_by
 from . import filters
 from .base import Invocation, add_dry_run, add_operator, add_subcommand, job_id
+
+# JSON's spellings of the constants that ``pgqueue show`` prints.
+JSON_CONSTANTS = {"True": "true", "False": "false", "None": "null"}
 
 
 class JobAction(NamedTuple):
@@ -134,12 +144,29 @@ def change_jobs(name: str, command: Invocation) -> None:
         command.print(command.outcome(_summary(JOB_ACTIONS[name], changed, missing)))
         for original, copy in details.get("copies", {}).items():
             command.print(f"Job {original} is repeated as job {copy}.")
-        if count := details.get("brought_forward"):
+        if name == "reschedule" and changed:
+            command.print(f"New time: {to_local_time(details['available_at']):%Y-%m-%d %H:%M:%S %Z}.")
+        elif count := details.get("brought_forward"):
             command.print(_brought_forward_text(command, count))
         if name == "edit" and changed.skipped:
             command.note("To change a job that is still waiting, use edit-waiting.")
+    _warn_about_paused_tasks(command, JOB_ACTIONS[name])
     if changed.changed < min(len(ids), command.options.get("limit") or len(ids)):
         raise SystemExit(1)
+
+
+def _warn_about_paused_tasks(command: Invocation, action: JobAction) -> None:
+    options = command.options
+    statuses = set(action.from_statuses)
+    if chosen := filters.statuses(options):
+        statuses &= {status for name in chosen for status in stored_statuses(name)}
+    names: Iterable[str] | None
+    if options["ids"]:
+        names = command.jobs.filter(pk__in=options["ids"]).values_list("task_path", flat=True)
+    else:
+        names = [name.strip() for value in as_list(options["task"]) for name in value.split(",")] or None
+    if text := missed_jobs_warning(command.backend.database, statuses, names):
+        command.note(f"Warning: {text}")
 
 
 def _without_secrets(command: Invocation, error: str) -> str:
@@ -176,7 +203,7 @@ def _apply(name: str, command: Invocation, jobs: JobQuerySet[Job]) -> tuple[Chan
         case "edit-waiting":
             return jobs.edit(**_edit_arguments(name, command, jobs), by=by), {}
         case "reschedule":
-            return jobs.reschedule(options["to"], by=by), {}
+            return _reschedule(command, jobs)
         case "move":
             if options["to_queue"] is None and options["to_priority"] is None:
                 raise CommandError("Specify --to-queue or --to-priority.")
@@ -191,6 +218,21 @@ def _apply(name: str, command: Invocation, jobs: JobQuerySet[Job]) -> tuple[Chan
 
             return jobs.run_again(note_copies, by=by), {"copies": copies}
     return getattr(jobs, name.replace("-", "_"))(by=by), {}
+
+
+def _reschedule(command: Invocation, jobs: JobQuerySet[Job]) -> tuple[Changed, dict[str, Any]]:
+    changed, time, count = reschedule_and_count(
+        jobs, command.options["to"], partial(jobs.reschedule, by=command.operator)
+    )
+    if mistake := likely_mistake(command.options["to"]):
+        command.note(f"Warning: {mistake}")
+    if not count:
+        return changed, {"available_at": time}
+    subject, verb = ("1 job", "was") if count == 1 else (f"{count} jobs", "were")
+    command.note(
+        f"Warning: {subject} scheduled for later {'would be' if command.is_dry_run else verb} brought forward."
+    )
+    return changed, {"available_at": time, "brought_forward": count}
 
 
 def _requeue(
@@ -271,15 +313,18 @@ def _edit_arguments(subcommand: str, command: Invocation, jobs: JobQuerySet[Job]
     if not options["assignments"] and options["call_args"] is None and options["call_kwargs"] is None:
         raise CommandError("Specify --set, --args or --kwargs.")
     first = jobs.filter(status__in=JOB_ACTIONS[subcommand].from_statuses).order_by("pk").first()
-    current = (first and first.arguments) or {}
-    changes = {name.removesuffix(":"): _value(name, text, current.get(name)) for name, text in options["assignments"]}
+    changes = {name.removesuffix(":"): _value(name, text, first) for name, text in options["assignments"]}
     return {"changes": changes, "args": options["call_args"], "kwargs": options["call_kwargs"]}
 
 
-def _value(name: str, text: str, current: Any) -> Any:
-    """Read *text* so that the argument keeps the kind of its *current* value: a postcode stays a string."""
+def _value(name: str, text: str, job: Job | None) -> Any:
+    """Read *text* so that the argument keeps the kind of its value in *job*: a postcode stays a string."""
+    current = ((job and job.arguments) or {}).get(name)
     if isinstance(current, str):
         return text
+    if job and (constant := JSON_CONSTANTS.get(text)) and not _expects_text(job, name, or_none=text != "None"):
+        name = name.removesuffix(":")
+        raise ValueError(f"""{text} is not valid JSON. Write {name}={constant}, or {name}:='"{text}"' for a string.""")
     try:
         return parse_json(text, f"The value of {name.removesuffix(':')!r}")
     except ValueError as error:
@@ -287,3 +332,9 @@ def _value(name: str, text: str, current: Any) -> Any:
             return text
         hint = "" if name.endswith(":") else f""" For a string, write {name}:='"…"'."""
         raise ValueError(f"{error}{hint}") from None
+
+
+def _expects_text(job: Job, name: str, *, or_none: bool) -> bool:
+    with suppress(registry.UnknownTask):
+        return expects_text(registry.find(job.task_path).func, name, or_none=or_none)
+    return False

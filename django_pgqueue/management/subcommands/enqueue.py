@@ -5,14 +5,13 @@ from typing import Any
 
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import CommandError
-from django.utils import dateparse
 
 from django_pgqueue import registry
 from django_pgqueue.compat import InvalidTask, Task, TaskResultDoesNotExist
 from django_pgqueue.core.annotations import in_current_time_zone, with_annotated_types
 from django_pgqueue.core.parsing import parse_choice, parse_duration, parse_integer, parse_json
 from django_pgqueue.core.serialization import check_call
-from django_pgqueue.core.times import check_year
+from django_pgqueue.core.times import check_year, parse_datetime
 from django_pgqueue.exceptions import PgQueueError
 from django_pgqueue.models.task_paths import task_hint, task_paths
 
@@ -70,7 +69,7 @@ def add_subcommands(subparsers: Any) -> None:
 
 def _parse_time(text: str, name: str) -> datetime | float:
     """Return a date and time, by default in the current time zone, or the seconds of a duration."""
-    if "-" in text[1:] and (timestamp := dateparse.parse_datetime(text.strip())):
+    if timestamp := parse_datetime(text):
         check_year(timestamp)
         return in_current_time_zone(timestamp)
     return parse_duration(text, name)

@@ -5,7 +5,7 @@ The first three may be repeated or list several values, of which a job has to ma
 or is refused, so that an unset variable never widens an action.
 """
 
-from collections.abc import Iterable
+from collections.abc import Collection
 from typing import Any, cast
 
 from django.core.management.base import CommandError, CommandParser
@@ -22,7 +22,7 @@ from django_pgqueue.models.querysets import JobQuerySet
 from django_pgqueue.models.search import Search, with_last_error
 from django_pgqueue.models.slices import has_id
 from django_pgqueue.models.statuses import STATES, in_any, index_ranges
-from django_pgqueue.models.task_paths import task_hint, task_paths
+from django_pgqueue.models.task_paths import resolve_task_name, task_hint, task_paths
 
 from ..arguments import as_list, parsed_by
 from .base import Invocation
@@ -142,9 +142,9 @@ def _recent(command: Invocation, column: str) -> set[str]:
     return set(command.jobs.order_by("-pk").values_list(column, flat=True)[:1_000])
 
 
-def full_task_path(name: str, paths: Iterable[str]) -> str:
+def full_task_path(name: str, paths: Collection[str]) -> str:
     """Return the one of *paths* whose function is called *name*, or else *name*. Raise ``CommandError`` for several."""
-    found = sorted(path for path in paths if registry.name_of(path) == name)
-    if len(found) > 1:
-        raise CommandError(f"Several tasks are called {name!r}. Specify one of: {', '.join(found)}.")
-    return found[0] if found else name
+    try:
+        return resolve_task_name(name, paths) or name
+    except ValueError as error:
+        raise CommandError(str(error)) from error

@@ -6,14 +6,14 @@ from typing import Any
 from django.core.management.base import CommandError
 from django.db import connections
 
-from django_pgqueue import registry
 from django_pgqueue.core.states import Status
 from django_pgqueue.db import paused_tasks
 from django_pgqueue.db.paused_tasks import PausedTask
-from django_pgqueue.models.pauses import path_to_pause, unacknowledged_workers
+from django_pgqueue.models.pauses import beyond_pause, path_to_pause, unacknowledged_workers
 from django_pgqueue.models.task_paths import task_hint
 
 from .base import Invocation, add_subcommand
+from .filters import full_task_path
 from .paused_queues import add_pause_options, add_resume_options
 
 ACKNOWLEDGE_SECONDS = 5.0  # Workers poll every two seconds.
@@ -46,6 +46,8 @@ def pause(command: Invocation) -> None:
     if options["task"] is not None:
         path = _path_of(command)
         paused_tasks.pause(connections[database], path, command.operator, options["note"] or "", options["seconds"])
+        for text in beyond_pause(options["task"], path, database):
+            command.note(f"Warning: {text}")
         until = time.monotonic() + ACKNOWLEDGE_SECONDS
         while unacknowledged_workers(database, path) and time.monotonic() < until:
             time.sleep(POLL_SECONDS)
@@ -56,9 +58,7 @@ def resume(command: Invocation) -> None:
     given, connection = command.options["task"], connections[command.backend.database]
     paused = {each.task_path for each in _pauses(command)}
     # The deploy with the fix may have renamed or removed the task.
-    paths = {path for path in paused if path in registry.paths_named(given) or registry.name_of(path) == given}
-    if len(paths) > 1:
-        raise CommandError(f"Several paused tasks are called {given!r}. Specify one of: {', '.join(sorted(paths))}.")
+    paths = paused & {full_task_path(given, paused)}
     if not paths:
         current = _path_of(command)
         paths = {path for path in paused if paused_tasks.current_path(path) == current} or {current}

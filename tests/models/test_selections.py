@@ -1,0 +1,136 @@
+"""An action changes the jobs that Django's update() would, whatever the shape of the filter."""
+
+import pytest
+from django.db import transaction
+from django.db.models import Count, Exists, F, Func, IntegerField, OuterRef, Q, Subquery, Window
+from django.db.models.expressions import RawSQL
+from django.db.models.functions import Now, RowNumber
+
+from django_pgqueue.admin import JobAdmin
+from django_pgqueue.models import Job, JobQuerySet, querysets, selections, slices
+from tests.support.admin_pages import run_action
+from tests.support.app.action_tasks import crawl, latest, variadic
+from tests.support.helpers import claim_jobs
+
+pytestmark = pytest.mark.django_db
+
+METHODS = [name for name, method in vars(JobQuerySet).items() if getattr(method, "alters_data", False)]
+STATUSES = {"unhold": "held", "run_again": "done", "prune": "done"} | dict.fromkeys(
+    ["requeue", "edit_and_requeue", "discard"], "failed"
+)
+OPTIONS = {
+    "edit": {"args": [2]},
+    "edit_and_requeue": {"args": [2]},
+    "move": {"queue_name": "slow"},
+    "prune": {"older_than": 0},
+    "reschedule": {"when": "3d"},
+}
+FIRST_SQL = "SELECT id FROM django_pgqueue_job WHERE history IS NULL ORDER BY id LIMIT 3"
+
+
+def untouched():
+    return Job.objects.filter(history__isnull=True).order_by("pk")
+
+
+def third():
+    return Subquery(untouched().values("pk")[2:3])
+
+
+SHAPES = {
+    "limited subquery": lambda jobs: jobs.filter(pk__in=untouched().values("pk")[:3]),
+    "negated": lambda jobs: jobs.exclude(Q(pk__in=untouched().values("pk")[3:]) | Q(priority=9)),
+    "in a range": lambda jobs: jobs.filter(pk__range=(0, third())),
+    "in a list": lambda jobs: jobs.filter(pk__in=[0, third(), third() - 1, third() - 2]),
+    "alias": lambda jobs: jobs.alias(distance=F("pk") - third()).filter(distance__lte=0),
+    "exists": lambda jobs: jobs.exclude(Exists(untouched().filter(pk=OuterRef("pk") - 3))),
+    "window": lambda jobs: jobs.annotate(place=Window(RowNumber(), order_by="pk")).filter(place__lte=3),
+    "raw": lambda jobs: jobs.filter(pk__in=RawSQL(FIRST_SQL, [])),
+    "extra": lambda jobs: jobs.extra(where=[f"django_pgqueue_job.id IN ({FIRST_SQL})"]),
+    "function": lambda jobs: jobs.filter(
+        pk__lte=Func(template=f"(SELECT max(id) FROM ({FIRST_SQL}) AS first)", output_field=IntegerField())
+    ),
+    "aggregate": lambda jobs: jobs.annotate(count=Count("failed_attempts")).filter(count__lte=third() - F("pk")),
+}
+# update() refuses or misreads these.
+OTHER_SHAPES = {
+    "slice": lambda jobs: jobs.distinct().order_by("created_at")[:3],
+    "union": lambda jobs: untouched()[:1].union(untouched()[1:3]),
+    "distinct on": lambda jobs: jobs.annotate(rest=F("pk") % 3).order_by("rest", "pk").distinct("rest"),
+}
+
+
+@pytest.fixture(autouse=True)
+def _small_batches(monkeypatch):
+    monkeypatch.setattr(querysets, "BATCH_ROWS", 2)
+    monkeypatch.setattr(slices, "SLICE_ROWS", 2)
+
+
+@pytest.mark.parametrize("name", METHODS)
+def test_an_action_changes_the_jobs_that_update_changes(name):
+    ids = (crawl if name == "start_anyway" else variadic).using(run_after="9d").enqueue_many([["a"]] * 9)
+    if status := STATUSES.get(name):
+        Job.objects.update(status=status, finished_at=None if status == "held" else Now())
+
+    def changed_by(action, select):
+        with transaction.atomic():
+            action(select(Job.objects.all()))
+            changed = set(ids) - set(untouched().values_list("pk", flat=True))
+            transaction.set_rollback(True)
+        return sorted(changed)
+
+    for shape, select in (SHAPES | OTHER_SHAPES).items():
+        if shape in SHAPES and shape != "window":
+            assert changed_by(lambda jobs: jobs.update(history=[]), select) == ids[:3], shape
+        assert changed_by(lambda jobs: getattr(jobs, name)(**OPTIONS.get(name, {})), select) == ids[:3], shape
+
+
+def test_jobs_in_other_statuses_are_counted_but_not_read():
+    first, *_ = variadic.enqueue_many([[1]] * 9)
+    Job.objects.exclude(pk=first + 1).update(status="held")
+    jobs = SHAPES["window"](Job.objects.all())
+
+    assert list(selections.Selection(jobs, 9, status="held").batches(only_applicable=False)) == [
+        {first: "held", first + 2: "held"}
+    ]
+    assert jobs.unhold() == (2, 0, 1, 0, 0)
+
+
+def test_a_limiting_filter_of_an_admin_subclass_is_not_repeated_for_each_slice(admin, monkeypatch):
+    variadic.enqueue_many([[1]] * 9)
+    monkeypatch.setattr(JobAdmin, "get_queryset", lambda *args: SHAPES["limited subquery"](Job.objects.all()))
+
+    run_action(admin, "cancel", Job(pk=0), query="?queue=default", select_across="1", confirmed="yes")
+
+    assert untouched().count() == 6
+
+
+@pytest.mark.parametrize("count", [1, 5])
+@pytest.mark.parametrize("in_admin", [False, True])
+def test_the_jobs_that_an_action_creates_are_not_selected(admin, count, in_admin):
+    for number in range(count):
+        latest.enqueue(number)
+        claim_jobs(1)
+        latest.enqueue(number, "deferred")
+
+    if in_admin:
+        run_action(admin, "cancel", Job(pk=0), query="?queue=default", select_across="1", confirmed="yes")
+    else:
+        Job.objects.cancel()
+
+    assert [job.args[1] for job in Job.objects.filter(status="pending")] == ["deferred"] * count
+
+
+@pytest.mark.parametrize(
+    "query",
+    [
+        *(f"status={status}" for status in ("due", "limited", "scheduled", "blocked", "expired")),
+        *("q=word", "q=variadic", "q=lane:%231", "task=a.b&queue=default&since=day", "from=2026-01-01&to=2099-01-01"),
+        *("status=failed&fingerprint=abc", "status=failed&error=ValueError", "depends_on={}", "dependencies_of={}"),
+    ],
+)
+def test_our_own_filters_are_read_in_batches(admin, query):
+    job_id = variadic.enqueue("word").id
+
+    changelist = admin.get(f"/admin/django_pgqueue/job/?{query.format(job_id)}").context["cl"]
+
+    assert selections.depends_only_on_own_row(changelist.queryset.filter(metadata__batch="march"))
