@@ -160,7 +160,8 @@ class Timing(NamedTuple):
             return _interval_in_words(self.every_seconds)
         text = self.expression
         if (get_language() or "en").startswith("en"):
-            with suppress(CronSimError):  # an invalid expression was written with SQL
+            # An invalid expression was written with SQL, or cronsim has renamed a private name.
+            with suppress(CronSimError, ImportError, AttributeError):
                 text = cron.describe(self.expression)
         return f"{text} ({self.time_zone})"
 

@@ -11,8 +11,7 @@ import re
 from datetime import UTC, datetime, timedelta, tzinfo
 from typing import NamedTuple
 
-from cronsim import CronSim
-from cronsim.explain import Expression
+from cronsim import CronSim, CronSimError
 
 ALIASES = {
     "@yearly": "0 0 1 1 *",
@@ -126,7 +125,10 @@ def next_match(expression: str, zone: tzinfo, after: datetime) -> datetime | Non
 def _matches(expression: str, start: datetime) -> CronSim:
     text, count = re.subn(r" \+(?=\S+$)", " ", " ".join(fields_of(expression)))
     matches = CronSim(text, start)
-    matches.day_and |= bool(count)
+    if count:
+        if not hasattr(matches, "day_and"):  # It is undocumented. Without it, either day field would match.
+            raise CronSimError("this version of cronsim can't require both day fields")
+        matches.day_and = True
     return matches
 
 
@@ -138,6 +140,8 @@ def _instants(wall: datetime, zone: tzinfo) -> list[datetime]:
 
 def describe(expression: str) -> str:
     """Explain *expression* in English. Raise ``CronSimError`` if it is invalid."""
+    from cronsim.explain import Expression  # It is undocumented, so importing this module must not need it.
+
     matches = _matches(expression, datetime.now(UTC))
     *seconds, minute, hour, day, month, weekday = matches.parts
     parts = map(_list_uneven_steps, FIELDS, (minute, hour, day, month, weekday))

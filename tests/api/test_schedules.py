@@ -1,6 +1,8 @@
 """Schedule tick times, and validation in the @schedule decorator."""
 
 import random
+import runpy
+import sys
 from datetime import UTC, datetime, timedelta
 from itertools import pairwise
 from zoneinfo import ZoneInfo
@@ -460,3 +462,14 @@ def test_fingerprint_is_that_of_earlier_releases(expression, options, fingerprin
     schedule(expression, **options)(add)
 
     assert declared[add.module_path].definition(max_attempts=5)["fingerprint"] == fingerprint
+
+
+def test_without_cronsims_private_names_only_plus_expressions_fail(monkeypatch):
+    monkeypatch.setitem(sys.modules, "cronsim.explain", None)
+    monkeypatch.setattr("django_pgqueue.core.cron.CronSim", lambda *args: (match for match in CronSim(*args)))
+    runpy.run_path(sys.modules["django_pgqueue.core.cron"].__file__)
+
+    assert cron("0 3 * * *").next(utc("2026-05-05T02:00")) == utc("2026-05-05T03:00")
+    assert cron("0 3 * * *").words == "0 3 * * * (UTC)"
+    with pytest.raises(ValueError, match="this version of cronsim"):
+        cron("0 9 13 * +fri").check()

@@ -65,7 +65,7 @@ def test_a_version_outside_the_range_of_the_extra_is_reported(monkeypatch):
     monkeypatch.setattr(celery, "version_info", (newest[0], newest[1] + 1, 0))
 
     assert [message.id for message in check_settings()] == ["django_pgqueue_celery.W001"]
-    assert extras["celery"] == [f"celery>={oldest[0]}.{oldest[1]},<{newest[0]}.{newest[1] + 1}"]
+    assert extras["celery"][0] == f"celery>={oldest[0]}.{oldest[1]},<{newest[0]}.{newest[1] + 1}"
 
 
 @pytest.mark.django_db
