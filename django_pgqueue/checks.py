@@ -135,7 +135,8 @@ def _check_database(where: str, alias: str) -> list[CheckMessage]:
         return [
             Error(
                 f"{where}: the database {alias!r} is {connection.display_name}; jobs need PostgreSQL.",
-                hint="Set OPTIONS['DATABASE'], or route the app django_pgqueue to a PostgreSQL database.",
+                hint="Set OPTIONS['DATABASE'], or route the app django_pgqueue to a PostgreSQL database. For tests "
+                f"that store no jobs, add '{PREFIX}.E003' to SILENCED_SYSTEM_CHECKS.",
                 id=f"{PREFIX}.E003",
             )
         ]

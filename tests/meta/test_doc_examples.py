@@ -40,6 +40,7 @@ from tests.support.helpers import (
     sql,
     wait_for_waiter,
 )
+from tests.support.rows import insert
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -294,6 +295,14 @@ class TestFixingJobs:
 
         assert first.return_value == 1
         assert {job.pk for job in jobs} == {recent, needed, cancelled}
+
+    def test_one_task_has_a_shorter_retention(self, shop):
+        insert("done", task_path="shop.tasks.send_receipt")
+        other = insert("done")
+
+        shop.tasks.prune_receipts.call()
+
+        assert Job.objects.get().pk == other
 
     def test_a_held_job_gets_other_arguments_and_another_time(self, shop):
         [block] = [each for each in snippets(self.document) if "job.edit(" in each.text]

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 from django.apps import apps
+from django.contrib import admin
 from django.core.management import BaseCommand, get_commands, load_command_class
 from django.db import connection
 
@@ -150,7 +151,11 @@ def test_command_flags_and_defaults(name):
     paragraphs = section(REFERENCE / "commands.md", name).split("\n\n")
     rows = names("\n\n".join(each for each in paragraphs if each.startswith("| Flag |")))
 
-    assert set(rows) == set(flags)
+    beside_subcommands = re.findall(
+        r"`(--[\w-]+)`", "".join(each for each in paragraphs if each.startswith("| Subcommand"))
+    )
+
+    assert {*rows, *beside_subcommands} == set(flags)
     documented = {flag: code(cells[1]) for flag, cells in rows.items()}
     assert {flag: documented[flag] for flag in documented if documented[flag]} == {
         flag: [shown(action.default).strip('"')]
@@ -197,7 +202,7 @@ def test_system_checks():
 
 
 def test_permissions():
-    models = apps.get_app_config("django_pgqueue").get_models()
+    models = filter(admin.site.is_registered, apps.get_app_config("django_pgqueue").get_models())
 
     assert set(column(REFERENCE / "models.md", "Permissions", "Permission")) == {
         f"django_pgqueue.{name}"
@@ -276,7 +281,8 @@ def test_documented_layers_match_the_import_rules():
 
 @pytest.mark.system
 def test_documented_log_messages_exist():
-    lines = {code(cells[0])[0] for cells in table(section(DOCS / "operations" / "troubleshooting.md", "Log messages"))}
+    rows = table(section(DOCS / "operations" / "troubleshooting.md", "Log messages"))
+    lines = {line for cells in rows for line in code(cells[0])}
     texts = [
         node.value
         for path in PACKAGE.rglob("*.py")

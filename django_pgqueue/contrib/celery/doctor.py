@@ -124,7 +124,8 @@ def _payloads(app: Celery, options: Options) -> Iterator[CheckMessage]:
     if "MAX_JSON_BYTES" not in options.task_backend.options:
         yield Info(
             "A Celery call of more than 1 MB is refused, or of about 750 kB if it has bytes or isn't JSON.",
-            hint=f"If you pass files or attachments, raise MAX_JSON_BYTES in TASKS[{options.backend!r}]['OPTIONS'].",
+            hint="If you pass files, long texts or lists of serialized rows, "
+            f"raise MAX_JSON_BYTES in TASKS[{options.backend!r}]['OPTIONS'].",
             id=f"{PREFIX}.I006",
         )
     if names := sorted(kind for kind in app.conf.accept_content or () if "pickle" in kind and kind not in PICKLE):
