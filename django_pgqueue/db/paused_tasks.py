@@ -29,6 +29,7 @@ from .paused_queues import MAX_PAUSE_SECONDS, QueuePause
 
 POSTPONE_SECONDS = 600
 RESUMING_SECONDS = 1  # The delay if the pause is gone or is being removed, which the worker is about to learn.
+MARK_SECONDS = 0.001  # The fraction of a second in its delay by which a postponed job is recognized.
 BATCH_ROWS = 1_000
 
 
@@ -133,8 +134,8 @@ def resume(connection: Connection, task_path: str, paused_by: str | None = None)
     return Resumed(ended, _advance_postponed(connection))
 
 
-_IS_POSTPONED = """claimed_by IS NULL
-       AND MOD(EXTRACT(EPOCH FROM available_at) - EXTRACT(EPOCH FROM claimed_at), 1) = 0.001"""
+_IS_POSTPONED = f"""claimed_by IS NULL
+       AND MOD(EXTRACT(EPOCH FROM available_at) - EXTRACT(EPOCH FROM claimed_at), 1) = {MARK_SECONDS}"""
 
 POSTPONED_SQL = f"""
 SELECT task_path, id
@@ -151,7 +152,7 @@ SELECT task_path, id
 def postponed_until_sql(time: str) -> str:
     """Return the first due time from the expression *time* on that marks a job as postponed."""
     seconds = f"ceil(EXTRACT(EPOCH FROM {time}) - EXTRACT(EPOCH FROM claimed_at))"
-    return f"claimed_at + make_interval(secs => {seconds} + 0.001)"
+    return f"claimed_at + make_interval(secs => {seconds} + {MARK_SECONDS})"
 
 
 _ADVANCED_SQL = f"GREATEST({EARLIEST_SQL}, {postponed_until_sql('%(until)s::timestamptz')})"

@@ -154,7 +154,8 @@ class ForegroundRun:
     def _admit(self, queue_name: str) -> None:
         connection = connections[self._database]
         admission.admit(connection)
-        if offers.accept(connection, 1, [queue_name], older_than=0):  # its limit is shared with other queues
+        # If the job's group spans several queues, admission only offers its capacity. Accept that, and admit again.
+        if offers.accept(connection, 1, [queue_name], older_than=0):
             admission.admit(connection)
 
     def _attempt(self, job: ClaimedJob, heartbeat: "_Heartbeat") -> attempt.FinishedAttempt | None:

@@ -236,7 +236,7 @@ class _Taken(NamedTuple):
     backlog_since: float | None
     scan_seconds: float
     dependencies_position: int
-    unused: bool  # the column that calls set_config()
+    unused: bool  # the ignored result of set_config()
 
 
 class _NextCheck(NamedTuple):

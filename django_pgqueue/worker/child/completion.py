@@ -71,7 +71,7 @@ class OutcomeBuffer:
         self.withheld: list[InFlightJob] = []  # finished jobs whose last progress must be stored first
         self.ready_since = 0.0  # monotonic; when the oldest ready outcome was added
         self.busy_at = inf  # monotonic; when to retry the busy outcomes
-        self._stall = Stall("finalize a job")  # the oldest busy one
+        self._stall = Stall("finalize a job")  # tracks how long the oldest locked outcome has waited
 
     def __len__(self) -> int:
         return len(self.ready) + len(self._writing) + len(self.busy) + len(self.withheld)

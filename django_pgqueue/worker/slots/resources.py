@@ -50,7 +50,7 @@ class AttemptResources:
     """
     What one attempt of *job* is using. Set *task_call* when its task is called.
 
-    *postpone* moves a job's timeouts by a number of seconds. *on_suspect* is called before a program is ended.
+    *extend_deadline* moves a job's timeouts by a number of seconds. *on_suspect* is called before a program is ended.
     """
 
     # These defaults keep a job that uses none of this cheap.
@@ -61,16 +61,16 @@ class AttemptResources:
     stop_by = inf  # The monotonic end of the grace period, once the child is stopping.
     _leftover_calls: LeftoverCalls | None = None
     _tasks: WeakSet[asyncio.Task[Any]] | None = None
-    _waits = 0  # The threads and coroutines of an async task may be `waiting` at the same time.
+    _waits = 0  # How many of the attempt's threads and coroutines are inside `waiting`.
     _suspended_until = 0.0
 
     def __init__(
-        self, job: _Job, threads: Threads, postpone: Callable[[Any, float], None], on_suspect: Callable[[], None]
+        self, job: _Job, threads: Threads, extend_deadline: Callable[[Any, float], None], on_suspect: Callable[[], None]
     ) -> None:
         self.permits: list[Permit] = []
         self._job: _Job | None = job  # Cleared at the end, because a context in the event loop may keep this object.
         self._threads = threads
-        self._postpone = postpone
+        self._extend_deadline = extend_deadline
         self._on_suspect = on_suspect
         self._started_at = time.monotonic()
         self._lock = threading.RLock()  # No call may be queued behind the last step of `sync_calls`.
@@ -168,7 +168,7 @@ class AttemptResources:
     def _move_deadline(self, seconds: float) -> None:
         job = self._job
         if job is not None and job.lost_reason is None:
-            self._postpone(job, seconds)
+            self._extend_deadline(job, seconds)
 
     # ---- interruptions
 

@@ -326,7 +326,7 @@ class Slots:
         self.claim_table.start(job.table_index)
         if job.lost_reason is not None or job.is_withdrawn:
             return FinishedAttempt(job.row, Released(job.claim), None, None, 0.0)
-        job.resources = resources = AttemptResources(job, self._threads, self._postpone, self._become_suspect)
+        job.resources = resources = AttemptResources(job, self._threads, self._extend_deadline, self._become_suspect)
         resources.stop_by = self._stop_by
         current_resources.set(resources)
         SyncToAsync.thread_sensitive_context.set(self._router.context)
@@ -371,7 +371,7 @@ class Slots:
 
     # ---- timeouts
 
-    def _postpone(self, job: InFlightJob, seconds: float) -> None:
+    def _extend_deadline(self, job: InFlightJob, seconds: float) -> None:
         if (soft_timeout := job.soft_timeout) is not None:
             soft_timeout.at += seconds
             self.on_deadline(soft_timeout.at)

@@ -83,7 +83,7 @@ def work_of(thread: threading.Thread) -> Work:
         callee, name = name, frame.f_code.co_qualname
         if name == "_WorkItem.run":
             work = getattr(frame.f_locals.get("self"), "future", None)
-        elif name in ANYIO_RUNNERS and callee != "Queue.get":  # Older versions keep the context while idle.
+        elif name in ANYIO_RUNNERS and callee != "Queue.get":  # Older versions of anyio keep the context while idle.
             work = frame.f_locals.get("context", work)
     return work if isinstance(work, Future | Context) else None
 
