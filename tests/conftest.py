@@ -157,6 +157,18 @@ def _no_thread_is_left():
 
 
 @pytest.fixture(autouse=True)
+def _no_attempt_is_left():
+    """Fail the test that leaves a job in the main thread's context, instead of the tests that follow it."""
+    from django_pgqueue.execution.current import NO_ATTEMPT, current, current_resources
+
+    yield
+    left = current.get(), current_resources.get()
+    current.set(NO_ATTEMPT)
+    current_resources.set(None)
+    assert left == (NO_ATTEMPT, None)
+
+
+@pytest.fixture(autouse=True)
 def _clear_admin_caches():
     from django_pgqueue.admin import filters, periods
     from django_pgqueue.models import task_paths

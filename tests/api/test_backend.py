@@ -30,6 +30,7 @@ from django_pgqueue.exceptions import ClaimExpired, Interrupted
 from django_pgqueue.models import Job, JobAttempt
 from django_pgqueue.testing import run_jobs
 from django_pgqueue.testing.runner import OWNER
+from tests.support import helpers
 from tests.support.app import tasks
 from tests.support.app.action_tasks import variadic
 from tests.support.helpers import (
@@ -667,3 +668,32 @@ def test_a_query_dict_that_loses_values_is_logged_once_without_them(caplog, send
     assert caplog.text.count(f"{variadic.module_path} was given a QueryDict") == 1
     assert "apple" not in caplog.text and "pear" not in caplog.text
     assert "{'first': 'pear'}" in str(Job.objects.values_list("args", "kwargs").last())
+
+
+class Tagging:
+    def process_enqueue(self, task, metadata):
+        metadata["trail"]["steps"].append("enqueued")
+
+
+@pytest.mark.django_db
+def test_what_middleware_adds_to_nested_metadata_does_not_reach_the_next_call(settings):
+    settings.TASKS = {"default": helpers.backend(MIDDLEWARE=[f"{__name__}.Tagging"])}
+    tagged = variadic.using(metadata={"trail": {"steps": []}})
+
+    tagged.enqueue(1)
+    tagged.enqueue_many([[2]])
+
+    assert [job.metadata["trail"]["steps"] for job in Job.objects.all()] == [["enqueued"]] * 2
+
+
+@pytest.mark.django_db(transaction=True, databases=["default", "other"])
+@pytest.mark.parametrize("method", ["enqueue", "enqueue_many"])
+def test_in_another_database_a_job_commits_only_with_its_dependencies(settings, monkeypatch, method):
+    settings.TASKS = {"default": helpers.backend(DATABASE="other")}
+    dependent = variadic.using(depends_on=variadic.enqueue("first"))
+    monkeypatch.setattr("django_pgqueue.db.dependencies.enqueue.insert", lambda *args: 1 / 0)
+
+    with pytest.raises(ZeroDivisionError):
+        getattr(dependent, method)([["second"]])
+
+    assert [job.args for job in Job.objects.using("other")] == [["first"]]

@@ -12,6 +12,7 @@ from django_pgqueue.worker.child import in_flight
 from django_pgqueue.worker.ipc.protocol import RefreshPauses
 from tests.support.app.models import Mark
 from tests.support.helpers import enqueue, enqueue_jobs, here, new_job, wait_until
+from tests.support.rows import ago, unchanged
 from tests.support.workers import PipeControlledJob
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -204,3 +205,26 @@ def test_a_paused_queue_raises_no_alarm():
     checks = {check.name: check for check in health.run_checks(scope)}
     assert all(check.ok for check in checks.values())
     assert "'email' has been paused by anna" in checks["paused"].message
+
+
+def test_the_pauses_of_other_backends_and_queues_are_left_alone():
+    foreign = paused_queues.pause(connection, "other", "email", "anna")
+    pause("email")
+    pause("slow")
+    pause("ended", seconds=-1)
+
+    with unchanged(foreign, model=Pause):
+        resume("email")
+        for _ in range(2):
+            paused_queues.acknowledge(connection, "default", "worker")
+
+    assert [each.queue_name for each in paused_queues.pauses(connection, "default")] == ["slow"]
+    assert Pause.objects.get(queue_name="slow").heeded_by == ["worker"]
+
+
+@pytest.mark.parametrize("change", [{}, {"backend": "other"}, {"queue_name": "slow"}, {"paused_by": "anna"}])
+def test_a_probe_is_taken_only_for_an_outage_of_that_queue(change):
+    paused_queues.report_outage(connection, "default", "email", "down")
+    Pause.objects.update(probe_at=ago(60), **change)
+
+    assert paused_queues.take_probe(connection, "default", "email") == (not change)

@@ -151,3 +151,20 @@ def test_nothing_imports_a_test_module():
     ]
 
     assert found == []
+
+
+def test_every_transaction_names_its_database():
+    """Otherwise it would be on the default database, whereas the jobs may be in another."""
+    position_of_alias = {"atomic": 0, "on_commit": 1, "set_rollback": 1}
+    found = []
+    for name, path in MODULES.items():
+        text = path.read_text()
+        nodes = list(ast.walk(ast.parse(text))) if "transaction" in text else []
+        uses = [(node.func, node.args, node.keywords) for node in nodes if isinstance(node, ast.Call)]
+        uses += [(each, [], []) for node in nodes for each in getattr(node, "decorator_list", ())]
+        for function, args, keywords in uses:
+            position = position_of_alias.get(ast.unparse(function).removeprefix("transaction."), -1)
+            if len(args) <= position and all(each.arg != "using" for each in keywords):
+                found.append(f"{name}:{function.lineno}")
+
+    assert found == []

@@ -139,6 +139,12 @@ class MailServer:
     def __init__(self):
         self.bodies = []
         self.is_responding = True
+        self.greeting_seconds = 0.0
+
+    async def handle_EHLO(self, server, session, envelope, hostname, responses):
+        await asyncio.sleep(self.greeting_seconds)
+        session.host_name = hostname
+        return responses
 
     async def handle_DATA(self, server, session, envelope):
         while not self.is_responding:
@@ -217,6 +223,7 @@ class TestTheManualsSetting:
 
     @pytest.mark.parametrize("flags", [["--burst"], ["--max-jobs=1"]], ids=["burst", "recycling"])
     def test_successive_crashes_are_each_reported_while_a_long_job_runs(self, server, start, flags):
+        server.greeting_seconds = 0.5  # The next job would kill its child before that, unless it waits for the email.
         ids = [end_process_at_once.using(max_attempts=1, priority=9).enqueue(1).id for _ in range(3)]
         with barrier(1):
             mark_and_wait_for.enqueue("started", 1)

@@ -197,6 +197,7 @@ class TestClaiming:
         assert wait_until(lambda: claim(transaction, times=1)) == [job_id]
 
     def test_first_recovered_job_retries_all_others(self, make_transaction, monkeypatch):
+        monkeypatch.setattr(quarantine, "FIRST_PAUSE_SECONDS", 600.0)  # Longer than wait_until() waits.
         ids = enqueue_jobs(5)
         refuse_by_trigger(",".join(map(str, ids)))
         transaction = make_transaction(burst=True)
