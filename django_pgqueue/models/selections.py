@@ -42,6 +42,10 @@ class Selection:
     """The jobs of *queryset*. The action applies to those that meet *conditions*, and takes *size* at a time."""
 
     def __init__(self, queryset: models.QuerySet, size: int, **conditions: Any) -> None:
+        if not _rows_are_jobs(queryset.query):
+            raise ValueError(
+                "An action can't follow values() in a union or with an aggregate. Select the jobs instead."
+            )
         self._queryset = queryset
         self._size = size
         self._conditions = models.Q(**conditions)
@@ -105,6 +109,15 @@ class Selection:
         return [(pk, status) for pk, status, _ in rows if pk is not None], sum(
             count for pk, _, count in rows if pk is None
         )
+
+
+def _rows_are_jobs(query: Any) -> bool:
+    """The parts of a union keep their own columns, and selecting the id would split a group into its jobs."""
+    if query.combinator:
+        return all(part.default_cols and _rows_are_jobs(part) for part in query.combined_queries)
+    if isinstance(query.group_by, tuple):
+        return any(getattr(column, "target", None) is query.model._meta.pk for column in query.group_by)
+    return True
 
 
 def exists_already(jobs: models.QuerySet) -> models.Q:

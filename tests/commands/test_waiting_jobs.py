@@ -182,3 +182,8 @@ def test_a_parameter_for_text_takes_those_words(pgqueue, name, text):
     pgqueue("edit-waiting", refund.enqueue().id, "--set", f"{name}={text}")
 
     assert [result.kwargs for result in run_jobs()] == [{name: text}]
+
+
+def test_a_time_without_a_colon_is_refused_for_an_omitted_argument(pgqueue):
+    with pytest.raises(CommandError, match="with a colon"):
+        pgqueue("edit-waiting", refund.enqueue().id, "--set", "at=2090-01-05 18.30")

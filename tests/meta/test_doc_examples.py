@@ -484,3 +484,21 @@ class TestMonitoring:
 
         [request] = sent
         assert "attempt 1 of 1" in json.loads(request.data)["text"]
+
+
+class TestComingFromRQ:
+    document = "howto/from-other-queues.md"
+    given = (("scripts", "def run(script_id): raise LookupError"),)
+
+    @pytest.fixture(autouse=True)
+    def _settings(self, settings):
+        names = {"INSTALLED_APPS": []}
+        run_snippet(snippets(self.document)[0], names)
+        settings.TASKS = names["TASKS"]
+
+    def test_a_large_call_is_accepted_and_not_retried(self, shop):
+        shop.tasks.run_script.enqueue("x" * 2_000_000)
+
+        [result] = run_jobs()
+
+        assert (result.status, result.errors[0].exception_class) == ("FAILED", LookupError)

@@ -134,3 +134,20 @@ def test_our_own_filters_are_read_in_batches(admin, query):
     changelist = admin.get(f"/admin/django_pgqueue/job/?{query.format(job_id)}").context["cl"]
 
     assert selections.depends_only_on_own_row(changelist.queryset.filter(metadata__batch="march"))
+
+
+@pytest.mark.parametrize(
+    "select",
+    [
+        lambda jobs: jobs.values("priority", "id").union(jobs.values("priority", "id")),
+        lambda jobs: jobs.values("task_path").annotate(count=Count("pk")).filter(count=1),
+    ],
+    ids=["union", "groups"],
+)
+def test_rows_that_are_not_jobs_are_refused(select):
+    variadic.enqueue_many([[1], [2]])
+
+    with pytest.raises(ValueError, match="Select the jobs instead"):
+        select(Job.objects.all()).cancel()
+
+    assert Job.objects.annotate(count=Count("failed_attempts")).values("count").cancel().changed == 2

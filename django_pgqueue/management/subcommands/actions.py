@@ -10,11 +10,12 @@ from typing import Any, NamedTuple
 from django.core.management.base import CommandError, CommandParser
 
 from django_pgqueue import registry
-from django_pgqueue.core.annotations import expects_text
+from django_pgqueue.core.annotations import expects_date, expects_text
 from django_pgqueue.core.formatting import to_local_time
 from django_pgqueue.core.parsing import parse_duration, parse_integer, parse_json
 from django_pgqueue.core.states import WAITING, Status
 from django_pgqueue.core.times import likely_mistake
+from django_pgqueue.core.typed_values import check_clock_time
 from django_pgqueue.db import actions
 from django_pgqueue.models import Job
 from django_pgqueue.models.calls import calls_by_id
@@ -322,7 +323,10 @@ def _value(name: str, text: str, job: Job | None) -> Any:
     current = ((job and job.arguments) or {}).get(name)
     if isinstance(current, str):
         return text
-    if job and (constant := JSON_CONSTANTS.get(text)) and not _expects_text(job, name, or_none=text != "None"):
+    function = job and _function_of(job)
+    if function and expects_date(function, name.removesuffix(":")):
+        check_clock_time(text)
+    if function and (constant := JSON_CONSTANTS.get(text)) and not expects_text(function, name, or_none=text != "None"):
         name = name.removesuffix(":")
         raise ValueError(f"""{text} is not valid JSON. Write {name}={constant}, or {name}:='"{text}"' for a string.""")
     try:
@@ -334,7 +338,7 @@ def _value(name: str, text: str, job: Job | None) -> Any:
         raise ValueError(f"{error}{hint}") from None
 
 
-def _expects_text(job: Job, name: str, *, or_none: bool) -> bool:
-    with suppress(registry.UnknownTask):
-        return expects_text(registry.find(job.task_path).func, name, or_none=or_none)
-    return False
+def _function_of(job: Job) -> Callable[..., Any] | None:
+    with suppress(registry.UnknownTask):  # The edit reports that.
+        return registry.find(job.task_path).func
+    return None

@@ -1,5 +1,7 @@
 """Tasks for the tests of editing and repeating jobs."""
 
+from datetime import datetime
+
 from django.views.decorators.debug import sensitive_variables
 
 from django_pgqueue import task
@@ -48,4 +50,6 @@ def crawl(host): ...
 
 
 @task
-def refund(notify: bool = True, untyped=None, reason: str = "", label="", note: str | None = None): ...
+def refund(
+    notify: bool = True, untyped=None, reason: str = "", label="", note: str | None = None, at: datetime | None = None
+): ...
