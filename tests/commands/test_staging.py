@@ -1,6 +1,7 @@
 """``pgqueue prepare-staging``, and the other commands of the page on routine operations."""
 
 import json
+import shlex
 from io import StringIO
 
 import pytest
@@ -106,7 +107,7 @@ def test_the_commands_on_the_page_work_and_uninstall_everything(monkeypatch):
 
     try:
         for line in lines:
-            call_command(*line.split()[2:])
+            call_command(*shlex.split(line.replace("shop.tasks.send_receipt", tasks.add.module_path))[2:])
         left = here(
             "SELECT relname FROM pg_class WHERE relname LIKE '%pgqueue%'"
             " UNION SELECT proname FROM pg_proc WHERE proname LIKE '%pgqueue%'"
@@ -114,4 +115,4 @@ def test_the_commands_on_the_page_work_and_uninstall_everything(monkeypatch):
     finally:
         call_command("migrate", verbosity=0)
 
-    assert len(lines) == 8 and left == []
+    assert len(lines) == 12 and left == []

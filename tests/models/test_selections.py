@@ -53,7 +53,7 @@ SHAPES = {
 }
 # update() refuses or misreads these.
 OTHER_SHAPES = {
-    "slice": lambda jobs: jobs.distinct().order_by("created_at")[:3],
+    "slice": lambda jobs: jobs.distinct().order_by("created_at", "pk")[:3],
     "union": lambda jobs: untouched()[:1].union(untouched()[1:3]),
     "distinct on": lambda jobs: jobs.annotate(rest=F("pk") % 3).order_by("rest", "pk").distinct("rest"),
 }
