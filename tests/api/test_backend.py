@@ -697,3 +697,27 @@ def test_in_another_database_a_job_commits_only_with_its_dependencies(settings, 
         getattr(dependent, method)([["second"]])
 
     assert [job.args for job in Job.objects.using("other")] == [["first"]]
+
+
+@pytest.mark.django_db
+def test_a_higher_size_limit_applies_to_every_way_of_enqueuing(settings):
+    settings.TASKS = {"default": helpers.backend(MAX_JSON_BYTES="4M")}
+    large = "x" * 1_500_000
+
+    variadic.enqueue(large)
+    variadic.enqueue_many([[large]])
+
+    assert [job.args == [large] for job in Job.objects.all()] == [True, True]
+    with pytest.raises(ValueError, match=r"variadic.* take"):
+        variadic.enqueue_many([["€" * 1_500_000]])
+
+
+@pytest.mark.django_db(databases=["default", "other"])
+def test_the_result_of_a_second_backend_comes_from_its_database(settings, django_assert_num_queries):
+    settings.TASKS = {"default": helpers.backend(), "far": helpers.backend(DATABASE="other")}
+    task = variadic.using(backend="far")
+    result = task.enqueue("far")
+    Job.objects.using("other").update(attempts=1, claim_version=2)
+
+    with django_assert_num_queries(0):
+        assert task.get_result(result.id).args == ["far"]

@@ -6,7 +6,7 @@ from django.db.backends.postgresql.base import DatabaseWrapper
 
 from django_pgqueue.execution import connections as task_connections
 from django_pgqueue.execution.connections import reset_connections, thread_wrappers
-from tests.support.helpers import InThread
+from tests.support.helpers import InThread, sql
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -67,3 +67,42 @@ def test_third_party_wrapper_is_replaced_even_if_not_connected():
         return connections["default"] is remembering
 
     assert in_a_thread(scenario) is False
+
+
+def test_a_transaction_that_sql_has_begun_counts_as_open():
+    def scenario():
+        for statement in ("SELECT 1", "BEGIN", "COMMIT"):
+            sql(connections["default"], statement)
+            yield task_connections.has_any_transaction()
+
+    assert in_a_thread(lambda: list(scenario())) == [False, True, False]
+
+
+def test_only_the_given_aliases_can_show_a_read_only_server(monkeypatch):
+    def scenario():
+        connections["default"].ensure_connection()
+        return [task_connections.is_on_read_only_server([alias]) for alias in ("default", "other")]
+
+    with monkeypatch.context() as patch:
+        patch.setitem(connections.settings["default"]["OPTIONS"], "options", "-c default_transaction_read_only=on")
+        assert in_a_thread(scenario) == [True, False]
+
+
+@pytest.mark.parametrize(
+    ("max_age", "autocommit", "is_kept"), [(0, True, False), (600, True, True), (None, True, True), (600, False, False)]
+)
+def test_another_kind_of_database_follows_conn_max_age(monkeypatch, tmp_path, max_age, autocommit, is_kept):
+    sqlite = {
+        "ENGINE": "django.db.backends.sqlite3",
+        "NAME": tmp_path / "db",
+        "CONN_MAX_AGE": max_age,
+        "AUTOCOMMIT": autocommit,
+    }
+    monkeypatch.setitem(connections.settings, "sqlite", connections.configure_settings({"default": sqlite})["default"])
+
+    def scenario():
+        connections["sqlite"].connect()
+        reset_connections()
+        return connections["sqlite"].connection is not None
+
+    assert in_a_thread(scenario) == is_kept

@@ -349,7 +349,9 @@ def test_sessions_are_not_reused_after_the_control_loop_reconnects(make_driver):
     assert run_jobs_of_a_slot(backend) != [before]
 
 
-def test_varying_options_leave_only_the_newest_sessions_of_their_alias(monkeypatch):
+def test_varying_options_leave_only_the_newest_sessions_of_their_alias(monkeypatch, caplog):
+    caplog.set_level("INFO", "django_pgqueue")
+
     def with_option(number):
         def job():
             monkeypatch.setitem(connections.settings["default"]["OPTIONS"], "options", f"-c app.number={number}")
@@ -364,6 +366,7 @@ def test_varying_options_leave_only_the_newest_sessions_of_their_alias(monkeypat
     assert (other_again, used[4]) == (other, used[2])
     still_open = "SELECT pid FROM pg_stat_activity WHERE pid = ANY(%s)"
     wait_until(lambda: {pid for (pid,) in sql(connection, still_open, [used])} == set(used[2:]), "the others to end")
+    assert caplog.text.count("'default' anew, because its connection parameters vary") == 1
 
 
 def test_sessions_that_a_job_has_used_together_are_all_reused():
@@ -391,3 +394,44 @@ def test_a_job_gets_the_cursor_class_that_its_backend_has_just_defined(monkeypat
     first, second = run_jobs_of_a_slot(*[lambda: (backend(), connection.cursor().number)] * 2)
 
     assert second == (first[0], first[1] + 1)
+
+
+def test_a_session_is_closed_only_after_its_idle_time(clock):
+    def after(seconds):
+        def job():
+            clock.now += seconds
+            session_pool.close_unused()
+            return backend()
+
+        return job
+
+    first, second, third = run_jobs_of_a_slot(*map(after, [0, 1, session_pool.MAX_IDLE_SECONDS + 1]))
+
+    assert first == second != third
+
+
+def test_two_jobs_that_find_the_same_idle_session_do_not_both_get_it(monkeypatch):
+    run_jobs_of_a_slot(backend)
+    found = session_pool._idle_sessions.copy()
+    monkeypatch.setattr(session_pool, "_reusable_sessions", lambda request: found)
+
+    [(one, other)] = run_jobs_of_a_slot(lambda: (backend(), InThread(backend).result()))
+
+    assert one != other
+
+
+def test_a_reused_session_has_the_projects_prepare_threshold(monkeypatch):
+    connection.ensure_connection()
+    monkeypatch.setitem(connections.settings["default"]["OPTIONS"], "prepare_threshold", 3)
+
+    first, second = run_jobs_of_a_slot(*[lambda: (backend(), connection.connection.prepare_threshold)] * 2)
+
+    assert second == (first[0], 3)
+
+
+def test_a_tasks_own_connection_gets_its_keyword_arguments():
+    def connect():
+        with connection.Database.connect("", **connection.get_connection_params(), application_name="own") as own:
+            return sql(own, "SHOW application_name")
+
+    assert run_jobs_of_a_slot(connect) == [[("own",)]]

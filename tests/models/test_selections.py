@@ -1,7 +1,7 @@
 """An action changes the jobs that Django's update() would, whatever the shape of the filter."""
 
 import pytest
-from django.db import transaction
+from django.db import connections, transaction
 from django.db.models import Count, Exists, F, Func, IntegerField, OuterRef, Q, Subquery, Window
 from django.db.models.expressions import RawSQL
 from django.db.models.functions import Now, RowNumber
@@ -10,7 +10,8 @@ from django_pgqueue.admin import JobAdmin
 from django_pgqueue.models import Job, JobQuerySet, querysets, selections, slices
 from tests.support.admin_pages import run_action
 from tests.support.app.action_tasks import crawl, latest, variadic
-from tests.support.helpers import claim_jobs
+from tests.support.helpers import backend, claim_jobs
+from tests.support.rows import HOUR, ago, insert
 
 pytestmark = pytest.mark.django_db
 
@@ -65,11 +66,17 @@ def _small_batches(monkeypatch):
     monkeypatch.setattr(slices, "SLICE_ROWS", 2)
 
 
-@pytest.mark.parametrize("name", METHODS)
-def test_an_action_changes_the_jobs_that_update_changes(name):
+def jobs_for(name):
+    """Enqueue nine jobs to which the action *name* applies, and return their ids."""
     ids = (crawl if name == "start_anyway" else variadic).using(run_after="9d").enqueue_many([["a"]] * 9)
     if status := STATUSES.get(name):
         Job.objects.update(status=status, finished_at=None if status == "held" else Now())
+    return ids
+
+
+@pytest.mark.parametrize("name", METHODS)
+def test_an_action_changes_the_jobs_that_update_changes(name):
+    ids = jobs_for(name)
 
     def changed_by(action, select):
         with transaction.atomic():
@@ -151,3 +158,65 @@ def test_rows_that_are_not_jobs_are_refused(select):
         select(Job.objects.all()).cancel()
 
     assert Job.objects.annotate(count=Count("failed_attempts")).values("count").cancel().changed == 2
+
+
+@pytest.mark.parametrize(
+    ("name", "options"),
+    [
+        *((name, OPTIONS.get(name, {})) for name in METHODS if name != "prune"),
+        ("requeue", {"spread": 60}),
+        ("edit", {"kwargs": {"a": 1}}),
+    ],
+)
+def test_an_action_records_its_operator_and_reports_each_batch(name, options):
+    ids, reported = jobs_for(name), []
+
+    getattr(Job.objects.all(), name)(**options, each_batch=reported.extend, by="ann")
+
+    assert sorted(reported) == ids
+    assert [job.history_entries[-1].by for job in Job.objects.filter(pk__in=ids)] == ["ann"] * 9 * (name != "discard")
+
+
+@pytest.mark.parametrize("name", METHODS)
+def test_a_dry_run_outlasts_further_filters(name):
+    jobs_for(name)
+
+    assert getattr(Job.objects.dry_run().filter(priority=0), name)(**OPTIONS.get(name, {}))
+
+    assert untouched().count() == 9
+
+
+@pytest.mark.django_db(transaction=True, databases=["default", "other"])
+@pytest.mark.parametrize("name", ["cancel", "requeue", "prune"])
+@pytest.mark.parametrize("limit", [None, 99])
+def test_an_action_uses_only_the_database_of_its_jobs(settings, django_assert_num_queries, name, limit):
+    settings.TASKS = {"default": backend(DATABASE="other")}
+    jobs_for(name)
+    settings.TASKS = {"default": backend()}
+    jobs, options = Job.objects.using("other")[:limit], OPTIONS.get(name, {})
+
+    with django_assert_num_queries(0, connection=connections["default"]):
+        expected = getattr(jobs.dry_run(), name)(**options)
+        assert getattr(jobs, name)(**options) == expected
+
+    assert not untouched().using("other").exists()
+
+
+def test_a_dry_run_counts_only_the_selected_running_jobs():
+    selected, _ = insert("running"), insert("running")
+
+    assert Job.objects.filter(pk=selected).dry_run().cancel().running == 1
+
+
+def test_the_same_key_of_another_task_does_not_prevent_a_gradual_requeue():
+    insert("failed", job_key="7")
+    insert("pending", job_key="7", task_path="another.task")
+
+    assert Job.objects.requeue(limit=5).changed == 1
+
+
+def test_pruning_does_not_read_recent_jobs(django_assert_num_queries):
+    insert("done", finished_at=ago(HOUR))
+
+    with django_assert_num_queries(2):
+        assert (Job.objects.prune("1d"), Job.objects.all()[:9].prune("1d")) == (0, 0)

@@ -5,7 +5,8 @@ import logging
 import psycopg
 import pytest
 
-from django_pgqueue.core.outcomes import Claim, ErrorRecord, Retried
+from django_pgqueue.core.counters import TaskCounters
+from django_pgqueue.core.outcomes import Claim, ErrorRecord, Failed, Retried, Succeeded
 from django_pgqueue.db import claim as claiming
 from django_pgqueue.models import Job
 from django_pgqueue.worker import threads
@@ -479,3 +480,23 @@ def test_a_child_scans_when_a_job_ends_only_if_no_worker_is_notified(make_driver
     driver.run_once()
 
     assert driver.ids_in_flight == (set() if vital else {successor})
+
+
+def test_the_counters_add_up_over_several_batches(make_driver, monkeypatch):
+    driver, error = make_driver(), ErrorRecord.of(ValueError())
+    counts = TaskCounters().of("default", "task")
+    monkeypatch.setattr(TaskCounters, "of", lambda *args: counts)
+    outcomes = (
+        [Succeeded] * 2
+        + [lambda claim: Retried(claim, error=error, delay_seconds=600)] * 3
+        + [lambda claim: Failed(claim, error)] * 4
+    )
+
+    for outcome in outcomes:
+        enqueue()
+        driver.wake()
+        driver.run_until(lambda: driver.claims_in_flight)
+        driver.finish(1, outcome)
+        driver.run_until(lambda: not driver.claims_in_flight)
+
+    assert (counts.done, counts.retried, counts.failed) == (2, 3, 4)

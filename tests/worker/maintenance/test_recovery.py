@@ -406,3 +406,22 @@ def test_recovery_is_incomplete_while_a_direct_session_of_the_child_is_idle(dead
         wait_until(lambda: here(is_long_idle, [child.application_name]))
 
         assert not dead_children.recover(child)
+
+
+def test_several_dead_children_are_recovered_with_their_cause_and_the_configured_delay(session):
+    children = DeadChildren(worker_config(constant_delay=86_400), session, Quarantine("recovered"), list)
+    for owner in ("host:1:abc", "host:1:def"):
+        enqueue()
+        held = [ClaimState(claim_one(owner).claim, started=True)]
+        children.add(DeadChild(owner, owner, held, recovery.describe_exit(-signal.SIGKILL), time.monotonic(), True))
+
+    for _ in range(2):
+        assert children
+        children.recover_next()
+
+    assert not children
+    assert (
+        here("SELECT status, available_at > now() + interval '12 h' FROM django_pgqueue_job") == [("pending", True)] * 2
+    )
+    for attempt in JobAttempt.objects.all():
+        assert attempt.error_class.endswith("WorkerCrashed") and "SIGKILL" in attempt.message
