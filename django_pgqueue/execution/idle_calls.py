@@ -22,6 +22,7 @@ from django_pgqueue.db.base import run_unwrapped
 from django_pgqueue.db.running import ALONE_SQL
 
 from . import session_pool
+from .pooling_backends import is_third_party
 from .sessions import PoolerSession, SessionRequest, session_of
 
 logger = logging.getLogger("django_pgqueue")
@@ -76,6 +77,8 @@ def examine_setup(wrapper: BaseDatabaseWrapper, call: str) -> None:
     user = None if isinstance(session, PoolerSession) else wrapper.connection.info.user
     values = {"role": _assumed_role(wrapper) or user, "function": call.partition("(")[0]}
     [[(may_call,)]] = run_unwrapped(wrapper, MAY_CALL_SQL, values)
+    if not may_call and is_third_party(wrapper) and "pg_version" in vars(wrapper):
+        return  # Django's version check, which runs once, makes django-tenants set a search path. Ask the next wrapper.
     _may_log_in[wrapper.alias] = _declares_parameters(wrapper, session.request)
     _may_call[wrapper.alias, call] = may_call
 

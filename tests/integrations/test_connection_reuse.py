@@ -31,7 +31,7 @@ ADVICE, WARNING = 'set the option REUSE_CONNECTIONS to "always"', "the roles, se
 ENQUEUE = f"""
 from shop.tasks import bridged, native
 for _ in range({JOBS} // 4):
-    bridged.delay(), native.enqueue("default"), bridged.delay(), native.enqueue("other")
+    bridged.delay(), bridged.delay(), native.enqueue("default"), native.enqueue("other")
 """
 
 
