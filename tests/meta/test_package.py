@@ -118,7 +118,7 @@ def test_wheel_declares_dependencies(wheel):
     needed = {line.removeprefix("Requires-Dist: ") for line in lines if line.startswith("Requires-Dist: ")}
     always = {requirement for requirement in needed if "extra ==" not in requirement}
     assert {f"Name: {METADATA['name']}", f"Version: {__version__}", "License-Expression: BSD-3-Clause"} <= {*lines}
-    assert {requirement.split(";")[0].split(">")[0] for requirement in always} == {
+    assert {re.split("[;<>]", requirement)[0] for requirement in always} == {
         *("asgiref", "cronsim", "django", "django-tasks", "psycopg")
     }
 
