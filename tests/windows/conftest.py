@@ -16,6 +16,8 @@ from console import Command, wait_until
 from django.core.management import call_command
 from django.db import connection
 
+SESSIONS = "SELECT pid FROM pg_stat_activity WHERE datname = current_database() AND application_name ~ 'pgq'"
+
 
 def pytest_configure():
     os.environ.update(DJANGO_SETTINGS_MODULE="settings", PYTHONIOENCODING="cp1252")
@@ -55,6 +57,10 @@ def manage(site, tmp_path, request):
         started.append(Command(site, tmp_path / f"{len(started)}.log", arguments))
         return started[-1]
 
+    def is_a_process_connected():
+        # A session alone doesn't show it: Wine 8 can leave a socket open if its process is killed while using it.
+        return any(each.has_processes() for each in started) and connection.cursor().execute(SESSIONS).fetchall()
+
     failures = request.session.testsfailed
     yield start
     for command in started:
@@ -62,9 +68,9 @@ def manage(site, tmp_path, request):
         if request.session.testsfailed > failures:
             command.kill_all()
         print(command.log)
-    sessions = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND application_name ~ 'pgq'"
     try:
-        wait_until(lambda: connection.cursor().execute(sessions).fetchone() == (0,))
-    finally:  # A worker that is left would run the next test's jobs.
+        wait_until(lambda: not is_a_process_connected())
+    finally:  # A worker that is left would run the next test's jobs, and a session could hold locks.
         for command in started:
             command.kill_all()
+        connection.cursor().execute(f"SELECT pg_terminate_backend(pid) FROM ({SESSIONS}) AS remaining")

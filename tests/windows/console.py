@@ -7,6 +7,7 @@ import time
 
 PATIENCE_SECONDS = 180
 CREATE_SUSPENDED = 0x4
+JOB_OBJECT_BASIC_ACCOUNTING_INFORMATION = 1
 
 # A process can press a key only in the console that it is attached to.
 PRESS = """
@@ -17,6 +18,16 @@ assert kernel.AttachConsole(int(sys.argv[1])), ctypes.WinError()
 kernel.SetConsoleCtrlHandler(None, True)
 os.kill(0, signal.CTRL_C_EVENT)
 """
+
+
+class JobAccounting(ctypes.Structure):
+    _fields_ = (
+        ("times", ctypes.c_int64 * 4),
+        ("page_faults", ctypes.c_uint32),
+        ("total_processes", ctypes.c_uint32),
+        ("active_processes", ctypes.c_uint32),
+        ("terminated_processes", ctypes.c_uint32),
+    )
 
 
 def wait_until(condition):
@@ -49,6 +60,15 @@ class Command:
     def kill_all(self):
         """Kill the command and every process that it has started."""
         assert ctypes.windll.kernel32.TerminateJobObject(self._job, 1)
+
+    def has_processes(self):
+        """Return whether the command or any process that it has started still exists."""
+        accounting = JobAccounting()
+        size = ctypes.sizeof(accounting)
+        assert ctypes.windll.kernel32.QueryInformationJobObject(
+            self._job, JOB_OBJECT_BASIC_ACCOUNTING_INFORMATION, ctypes.byref(accounting), size, None
+        )
+        return accounting.active_processes > 0
 
     @property
     def log(self):
