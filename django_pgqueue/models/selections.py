@@ -42,10 +42,8 @@ class Selection:
     """The jobs of *queryset*. The action applies to those that meet *conditions*, and takes *size* at a time."""
 
     def __init__(self, queryset: models.QuerySet, size: int, **conditions: Any) -> None:
-        if not _rows_are_jobs(queryset.query):
-            raise ValueError(
-                "An action can't follow values() in a union or with an aggregate. Select the jobs instead."
-            )
+        if not _identifies_jobs(queryset.query):
+            raise ValueError("After values(), these rows don't identify jobs. Select the jobs instead.")
         self._queryset = queryset
         self._size = size
         self._conditions = models.Q(**conditions)
@@ -94,9 +92,10 @@ class Selection:
     def _snapshot(self) -> tuple[list[tuple[int, str]], int]:
         """The ids and statuses of the jobs that meet the conditions, and the number of the others."""
         # Compiled on its own: a filter would change what a window sees, and in a subquery Django renames the table.
+        # A union can be ordered by the status only if that is selected.
         try:
             sql, parameters = (
-                self._queryset.values("pk", *self._queryset.query.distinct_fields)
+                self._queryset.values("pk", "status", *self._queryset.query.distinct_fields)
                 .query.get_compiler(self._table.db)
                 .as_sql()
             )
@@ -111,13 +110,18 @@ class Selection:
         )
 
 
-def _rows_are_jobs(query: Any) -> bool:
-    """The parts of a union keep their own columns, and selecting the id would split a group into its jobs."""
-    if query.combinator:
-        return all(part.default_cols and _rows_are_jobs(part) for part in query.combined_queries)
-    if isinstance(query.group_by, tuple):
+def _identifies_jobs(query: Any) -> bool:
+    """Return whether selecting the id from *query* gives the jobs that its rows stand for."""
+    if query.combinator:  # The parts of a union keep their own columns.
+        return all(_starts_with_id(part) and _identifies_jobs(part) for part in query.combined_queries)
+    selects_groups = query.is_sliced or query.where.contains_aggregate or query.where.contains_over_clause
+    if isinstance(query.group_by, tuple) and selects_groups:  # The id would split each group into its jobs.
         return any(getattr(column, "target", None) is query.model._meta.pk for column in query.group_by)
     return True
+
+
+def _starts_with_id(query: Any) -> bool:
+    return not query.selected or next(iter(query.selected)) in ("pk", "id")
 
 
 def exists_already(jobs: models.QuerySet) -> models.Q:

@@ -148,8 +148,10 @@ def test_our_own_filters_are_read_in_batches(admin, query):
     [
         lambda jobs: jobs.values("priority", "id").union(jobs.values("priority", "id")),
         lambda jobs: jobs.values("task_path").annotate(count=Count("pk")).filter(count=1),
+        lambda jobs: jobs.values("task_path").annotate(count=Count("pk"))[:1],
+        lambda jobs: jobs.values("task_path").annotate(count=Count("pk")).alias(row=Window(RowNumber())).filter(row=1),
     ],
-    ids=["union", "groups"],
+    ids=["union", "filtered groups", "sliced groups", "numbered groups"],
 )
 def test_rows_that_are_not_jobs_are_refused(select):
     variadic.enqueue_many([[1], [2]])
@@ -158,6 +160,25 @@ def test_rows_that_are_not_jobs_are_refused(select):
         select(Job.objects.all()).cancel()
 
     assert Job.objects.annotate(count=Count("failed_attempts")).values("count").cancel().changed == 2
+
+
+@pytest.mark.parametrize(
+    "select",
+    [
+        lambda jobs: jobs.values("pk", "status").union(jobs.values("pk", "status"))[:2],
+        lambda jobs: jobs.values("pk", "status").union(jobs.values("pk", "status")).order_by("status", "pk")[:2],
+        lambda jobs: jobs.values().union(jobs.values()),
+        lambda jobs: jobs.values("task_path").annotate(count=Count("pk")),
+        lambda jobs: jobs.annotate(count=Count("failed_attempts")).filter(count=0).values("count"),
+    ],
+    ids=["union", "ordered union", "union of all fields", "all groups", "a group for each job"],
+)
+def test_values_that_identify_jobs_are_accepted(select):
+    *selected, other = variadic.enqueue_many([[1], [2], [3]])
+
+    assert select(Job.objects.filter(pk__in=selected)).cancel().changed == 2
+
+    assert untouched().get().pk == other
 
 
 @pytest.mark.parametrize(
