@@ -43,6 +43,7 @@ UNITS = (  # seconds, singular, plural
 FIRST_TICK = datetime(2001, 1, 1, tzinfo=UTC)  # intervals are counted from this Monday
 MAX_EVERY_SECONDS = 366 * 24 * 3600
 MAX_EXPRESSION_LENGTH = 255
+_SECOND = timedelta(seconds=1)  # Ticks are at whole seconds.
 
 
 class Missed(models.TextChoices):
@@ -123,9 +124,6 @@ class Timing(NamedTuple):
             raise ValueError(f"{self.expression!r} does not happen in the next {cron.SEARCHED_YEARS} years.")
         return tick
 
-    def has_tick(self, time: datetime) -> bool:
-        return self.next(time - timedelta(seconds=1)) == time
-
     def upcoming(self, after: datetime, count: int) -> list[datetime]:
         """Return the next *count* ticks after *after*."""
         return list(islice(self._ticks_after(after), count))
@@ -189,19 +187,36 @@ def first_tick_of_successor(
     Return the first tick of *new* when a deploy replaces *old*, whose next tick was *planned* and last was *last*.
 
     A tick that moves slightly is still one tick: if 02:30 becomes 02:00 or 03:00, the task runs once that night,
-    whether the deploy happens before, between or after the two. An overdue tick of *old* still runs.
+    whether the deploy happens before, between or after the two. Two ticks count as one if they are close, and each is
+    the other's nearest. An overdue tick of *old* still runs.
     """
     if new == old:
         return planned
     close = min(new.period(now), old.period(now)) / 4
-    if planned <= now:
-        return new.next(planned - close)
-    upcoming = new.next(now if last is None else max(now, last + close))
-    if upcoming < planned + close:
-        return upcoming
-    # The planned tick has disappeared. It may have moved to a time that has just passed.
-    moved = new.next(planned - close if last is None else max(planned - close, last + close))
-    return new.latest(moved, now) if moved <= now and not old.has_tick(moved) else upcoming
+    # A last tick after the planned one came from a wrong clock.
+    handled = FIRST_TICK if last is None or last >= planned else _moved_later(new, last, planned, close)
+    moved = _moved_earlier(new, old, planned, close)
+    due = moved if moved > handled else planned
+    # Ticks before the one that is due were added. They run only if their time is still to come.
+    return new.next(max(handled, min(now, due - _SECOND)))
+
+
+def _moved_earlier(new: Timing, old: Timing, planned: datetime, close: timedelta) -> datetime:
+    """Return the earlier tick of *new* to which the *planned* tick of *old* has moved, or else *planned*."""
+    if (candidate := new.next(planned - close)) >= planned:
+        return planned
+    earlier = new.latest(candidate, planned)
+    distance = planned - earlier
+    are_nearest = new.next(earlier) > planned + distance and old.next(earlier - distance - _SECOND) >= planned
+    return earlier if are_nearest else planned
+
+
+def _moved_later(new: Timing, last: datetime, planned: datetime, close: timedelta) -> datetime:
+    """Return the later tick of *new* to which the *last* tick has moved, or else *last*."""
+    later = new.next(last)
+    distance = later - last
+    are_nearest = distance < planned - later and new.next(last - distance - _SECOND) == later
+    return later if distance <= close and are_nearest else last
 
 
 # ---- declarations

@@ -274,6 +274,90 @@ def test_small_moves_and_rollbacks_neither_skip_nor_double_a_run(expression, per
         assert [round((run - usual) / (period * minute)) for run in runs[:3]] == [-1, 0, 1], (usual, moved, deploys)
 
 
+@pytest.mark.parametrize(
+    ("old", "new", "expected"),
+    [
+        ("20 9,13 * * *", "35 9,13 * * *", "13:35"),
+        ("20 9,13 * * *", "20 5,9,13 * * *", "13:20"),
+        ("20 9 * * *", "20 9,13 * * *", "13:20"),
+        ("20 9,13 * * *", "20 13 * * *", "13:20"),
+        ("20 9 * * *", "20 10,12 * * *", "12:20"),
+    ],
+)
+def test_the_last_run_stands_in_for_at_most_one_time(old, new, expected):
+    first = first_after_a_deploy_at("2026-05-05T11:00", old, new, last_tick="2026-05-05T09:20")
+
+    assert first == utc(f"2026-05-05T{expected}")
+
+
+# An expression, the values of its list, and the minutes by which its other fields can move it.
+UNEVEN = [
+    pytest.param("{minute} {values} * * *", range(24), 60, id="day"),
+    pytest.param("{minute} {hour} * * {values}", range(7), 24 * 60, id="week"),
+    pytest.param("{minute} {hour} {values} * *", range(1, 29), 24 * 60, id="month"),
+]
+
+
+def uneven(expression, values, minutes):
+    return cron(expression.format(values=",".join(map(str, values)), hour=minutes // 60, minute=minutes % 60))
+
+
+@pytest.mark.parametrize(("expression", "choices", "minutes"), UNEVEN)
+def test_small_moves_of_uneven_times_neither_skip_nor_double_a_run(expression, choices, minutes):
+    rng, start, tried = random.Random(7), utc("2026-05-05T00:00"), 0
+    while tried < 100:
+        values = rng.sample(choices, rng.randint(2, 4))
+        moved = [(each + rng.choice([0, 0, 0, -1, 1]) - choices[0]) % len(choices) + choices[0] for each in values]
+        timing, other = (uneven(expression, each, rng.randrange(minutes)) for each in (values, moved))
+        ticks, others = timing.upcoming(start, 10), other.upcoming(start, 10)
+        gap = min(later - earlier for each in (ticks, others) for earlier, later in pairwise(each))
+        if any(abs(one - two) >= gap / 4 for one, two in zip(ticks, others, strict=True)):
+            continue
+        tried += 1
+        deploys = sorted(rng.choice(ticks[1:5]) + rng.uniform(-0.4, 0.4) * gap for _ in range(rng.randint(1, 5)))
+        runs, planned = ticks[:1], ticks[1]
+
+        for now in deploys:
+            while planned <= now and rng.random() < 0.9:  # Otherwise no worker was running.
+                runs.append(planned)
+                planned = timing.next(planned)
+            planned = first_tick_of_successor(other, timing, planned=planned, last=runs[-1], now=now)
+            timing, other = other, timing
+
+        runs.append(planned)
+        assert all(run in times for run, *times in zip(runs, ticks, others, strict=False)), (timing, other, deploys)
+
+
+@pytest.mark.parametrize(("expression", "choices", "minutes"), UNEVEN)
+def test_adding_or_removing_times_changes_only_those(expression, choices, minutes):
+    rng = random.Random(7)
+    for _ in range(200):
+        values, offset = rng.sample(choices, rng.randint(2, 5)), rng.randrange(minutes)
+        lists = rng.sample([values, values[: rng.randrange(1, len(values))]], 2)
+        old, new = (uneven(expression, each, offset) for each in lists)
+        last, planned = old.upcoming(utc("2026-05-05T00:00"), rng.randint(2, 6))[-2:]
+        now = last + rng.uniform(0, 1.2) * (planned - last)
+
+        first = first_tick_of_successor(new, old, planned=planned, last=last, now=now)
+
+        assert first == new.next(min(now, planned - timedelta(seconds=1))), (old, new, now)
+
+
+@pytest.mark.parametrize(("expression", "choices", "minutes"), UNEVEN)
+def test_no_change_drops_a_planned_time_that_it_keeps(expression, choices, minutes):
+    rng = random.Random(7)
+    for _ in range(200):
+        kept = rng.choice(choices)
+        old, new = (uneven(expression, [kept, *rng.sample(choices, rng.randint(0, 3))], 0) for _ in range(2))
+        last, planned = old.upcoming(utc("2026-05-05T00:00"), rng.randint(2, 6))[-2:]
+        now = last + rng.uniform(0, 1.2) * (planned - last)
+
+        first = first_tick_of_successor(new, old, planned=planned, last=last, now=now)
+
+        assert last < first <= min({*old.upcoming(last, 5)} & {*new.upcoming(last, 5)}), (old, new, now)
+        assert first <= new.upcoming(now, 2)[1]
+
+
 # ---- Decorator
 
 
