@@ -113,7 +113,8 @@ def _sources() -> dict[str, TaskSource]:
 @contextmanager
 def _importing(task_path: str) -> Iterator[None]:
     try:
-        yield
+        with keeping_loggers_enabled():
+            yield
     except BaseException as error:  # Rust extensions raise their own BaseException
         if _is_interruption(error):
             raise

@@ -12,6 +12,7 @@ import logging
 from collections.abc import Callable, Iterator, Sequence
 
 from django_pgqueue.core import clock
+from django_pgqueue.core.loggers import EnabledLoggers
 from django_pgqueue.core.errors import clear_frames
 from django_pgqueue.core.outcomes import Outcome
 from django_pgqueue.execution import attempt
@@ -33,6 +34,7 @@ class OutcomeReporter:
     def __init__(self, backend: str) -> None:
         self._backend = backend
         self.log = LogWriter()
+        self._loggers = EnabledLoggers()
         self._receivers = CallThread("pgqueue-signals", _log_error)
         self._has_warned = False
         self._warn_of_backlog_at = 0.0  # monotonic
@@ -47,6 +49,7 @@ class OutcomeReporter:
 
     def report(self, completions: Sequence[Completion]) -> None:
         """Log each finished attempt with its committed outcome, and send ``task_finished``."""
+        self._loggers.restore()  # A task may have imported a module that configures logging.
         if self._receivers.is_hung and not self._has_warned:
             self._has_warned = True
             logger.warning(

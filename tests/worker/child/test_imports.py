@@ -359,6 +359,17 @@ def test_a_module_that_configures_logging_does_not_silence_failures(site, module
     assert "failed permanently" in worker.log and "NOISE" not in worker.log
 
 
+@pytest.mark.parametrize("code", ["{}\n@task\ndef fail(): 1 / 0", "@task\ndef fail(): {}; 1 / 0"])
+def test_a_job_that_configures_logging_does_not_silence_its_failure(site, code):
+    site.append("other_tasks", code.format("import logging.config; logging.config.dictConfig({'version': 1})"))
+    call("other_tasks.fail")
+
+    worker = site.start("--burst")
+
+    assert worker.wait() == 0
+    assert "failed permanently" in worker.log
+
+
 @pytest.mark.parametrize("flags", ["", PRELOAD])
 def test_the_named_celery_app_precedes_the_tasks_and_gets_those_of_other_apps(site, flags):
     site.append("settings", BRIDGE)
