@@ -310,6 +310,7 @@ TOO_MANY_MATCHES = _(
     "Nothing was changed, because the search matches more than %(limit)s jobs. Narrow it with a filter."
 )
 REFERENCED = _("The jobs could not be discarded because another table references them.")
+REST_REFERENCED = _("The remaining jobs were not discarded because another table references some of them.")
 KEY_HELD_ONE = _(
     "Job %(id)d was skipped because an unfinished job has the same key, “%(job_key)s”. Wait for that job to finish "
     "or cancel it, then try again."

@@ -21,11 +21,11 @@ from django.contrib.admin.templatetags.admin_urls import add_preserved_filters
 from django.contrib.admin.utils import unquote
 from django.contrib.auth import get_permission_codename
 from django.core.exceptions import PermissionDenied
-from django.db import IntegrityError, models, transaction
+from django.db import IntegrityError, connections, models, transaction
 from django.db.models.functions import Now
 from django.http import HttpRequest, HttpResponse, HttpResponseNotAllowed, HttpResponseRedirect
 from django.template.response import TemplateResponse
-from django.urls import URLPattern, path
+from django.urls import URLPattern
 from django.utils import timezone
 from django.utils.decorators import method_decorator
 from django.utils.html import format_html
@@ -40,10 +40,16 @@ from django_pgqueue.models.calls import call_of
 from django_pgqueue.models.dependencies import failed_dependencies_of
 from django_pgqueue.models.effects import holding_effect
 from django_pgqueue.models.pauses import missed_jobs_warning
-from django_pgqueue.models.querysets import Changed, JobQuerySet, reschedule_and_count, times_to_keep
+from django_pgqueue.models.querysets import (
+    Changed,
+    JobQuerySet,
+    Rescheduled,
+    changed_before,
+    reschedule_and_count,
+    times_to_keep,
+)
 from django_pgqueue.models.selections import depends_only_on_own_row, exists_already
 from django_pgqueue.models.slices import has_id
-from django_pgqueue.models.statuses import stored_statuses
 
 from . import job_detail
 from .action_forms import ActionForm, EditForm, MoveForm, RequeueForm, RescheduleForm
@@ -67,6 +73,7 @@ from .action_labels import (
     REFERENCED,
     REQUEUE,
     RESCHEDULE,
+    REST_REFERENCED,
     RUN_AGAIN,
     RUN_NOW,
     START_ANYWAY,
@@ -77,6 +84,7 @@ from .changelist import JobChangeList, count_in
 from .display import datetime_html, seconds_between
 from .history import log_many, operator_name
 from .readonly import ReadOnlyAdmin
+from .transactions import View
 
 CONFIRMATION_THRESHOLD = 20  # more selected jobs than this require confirmation
 ACTION_FIELDS = ("action", "CHANGE_FORM-action")  # in the change list, and on the job page (Django 6.1+)
@@ -217,16 +225,14 @@ class JobActionsAdmin(ReadOnlyAdmin):
     # Views
 
     def get_urls(self) -> list[URLPattern]:
-        views: dict[str, Any] = {name: partial(self.action_view, name=name) for name in ACTIONS}
-        views["requeue_dependencies"] = self.requeue_dependencies_view
+        def job_path(name: str, view: View, *methods: str) -> URLPattern:
+            return self._path(f"<path:object_id>/{name}/", view, name, *methods)
+
         return [
-            path(
-                f"<path:object_id>/{name}/",
-                self.admin_site.admin_view(view),
-                name=self.url_name(name).removeprefix("admin:"),
-            )
-            for name, view in views.items()
-        ] + super().get_urls()
+            *(job_path(name, partial(self.action_view, name=name), "action_view", name) for name in ACTIONS),
+            job_path("requeue_dependencies", self.requeue_dependencies_view, "requeue_dependencies_view"),
+            *super().get_urls(),
+        ]
 
     @method_decorator(sensitive_post_parameters())
     def action_view(self, request: HttpRequest, object_id: str, name: str) -> HttpResponse:
@@ -309,6 +315,7 @@ class JobActionsAdmin(ReadOnlyAdmin):
     def _run_on_many(
         self, request: HttpRequest, queryset: models.QuerySet, action: ActionLabels, back_url: str
     ) -> HttpResponse | None:
+        queryset = _with_actions(queryset)
         self._warn_about_paused_tasks(request, action)
         is_confirmed = _is_confirmed(request)
         form = self._bulk_form(action, request.POST if is_confirmed else None)
@@ -317,7 +324,10 @@ class JobActionsAdmin(ReadOnlyAdmin):
         options = form.options() if is_confirmed else {}
         try:
             change = partial(self._change_many, request, self._parts(request, queryset, action), action)
-            self._reporting_new_time(request, queryset, change, options)
+            if action is RESCHEDULE:
+                self._report_new_time(request, reschedule_and_count(queryset, options["when"], change))
+            else:
+                change(**options)
         except ValueError as error:
             if action in HAVE_FORMS:
                 form.add_error(None, str(error))
@@ -326,35 +336,24 @@ class JobActionsAdmin(ReadOnlyAdmin):
         return None
 
     def _warn_about_paused_tasks(self, request: HttpRequest, action: ActionLabels) -> None:
-        statuses = set(action.from_statuses)
-        if status := request.GET.get("status"):
-            statuses &= set(stored_statuses(status))
+        filters = [status] if (status := request.GET.get("status")) else []
         names: Iterable[str] | None = request.GET.getlist("task") or None
         if not selects_across(request):  # A job that is being postponed may no longer match the list's filters.
             names = self.get_queryset(request).filter(pk__in=_selected(request)).values_list("task_path", flat=True)
-        if text := missed_jobs_warning(self.database, statuses, names):
+        if text := missed_jobs_warning(self.database, action.from_statuses, filters, names):
             self.message_user(request, text, messages.WARNING)
 
-    def _reporting_new_time(
-        self, request: HttpRequest, jobs: Any, change: Callable[[dict[str, Any]], Any], options: dict[str, Any]
-    ) -> Any:
-        """Return ``change(options)``. If that reschedules *jobs*, report their new time."""
-        if "when" not in options:
-            return change(options)
-        changed, time, brought_forward = reschedule_and_count(
-            jobs, options["when"], lambda time: change({"when": time})
-        )
-        if changed:
-            self.message_user(request, format_html(str(NEW_TIME), time=datetime_html(time)), messages.SUCCESS)
-        if brought_forward:
-            self.message_user(request, BROUGHT_FORWARD % {"count": brought_forward}, messages.WARNING)
-        return changed
+    def _report_new_time(self, request: HttpRequest, result: Rescheduled) -> None:
+        if result.changed:
+            self.message_user(request, format_html(str(NEW_TIME), time=datetime_html(result.time)), messages.SUCCESS)
+        if result.brought_forward:
+            self.message_user(request, BROUGHT_FORWARD % {"count": result.brought_forward}, messages.WARNING)
 
     def _run_on_job(self, request: HttpRequest, job: Job, action: ActionLabels) -> HttpResponse | None:
         if (form := self._form_for_job(request, job, action)) is not None:
             return self._job_form(request, job, action, form)
         try:
-            result = self._change_one(request, job, action, {})
+            result = self._change_one(request, job, action)
         except ValueError as error:
             self.message_user(request, call_of(job).scrub(str(error)), messages.ERROR)
             return None
@@ -383,10 +382,8 @@ class JobActionsAdmin(ReadOnlyAdmin):
         """Show the form of *action* until it has been applied to *job*, so that no input is lost."""
         call = call_of(job)
         if form.is_valid():
-            jobs = self.get_queryset(request).filter(pk=job.pk)
-            change = partial(self._change_one, request, job, action, form=form)
             try:
-                if self._reporting_new_time(request, jobs, change, form.options()) is not None:
+                if self._submit_job_form(request, job, action, form) is not None:
                     return None
             except ValueError as error:
                 form.add_error(None, call.scrub(str(error)))
@@ -404,6 +401,18 @@ class JobActionsAdmin(ReadOnlyAdmin):
             "form_url": self._job_url(request, str(job.pk), action.name) if action is REQUEUE else "",
         }
         return TemplateResponse(request, "admin/django_pgqueue/job/action_form.html", context)
+
+    def _submit_job_form(
+        self, request: HttpRequest, job: Job, action: ActionLabels, form: ActionForm
+    ) -> Changed | None:
+        change = partial(self._change_one, request, job, action, form)
+        if action is not RESCHEDULE:
+            return change(**form.options())
+        result = reschedule_and_count(
+            Job.objects.using(self.database).filter(pk=job.pk), form.options()["when"], change
+        )
+        self._report_new_time(request, result)
+        return result.changed
 
     def _bulk_form(self, action: ActionLabels, data: Any) -> ActionForm:
         if action is RESCHEDULE:
@@ -427,25 +436,27 @@ class JobActionsAdmin(ReadOnlyAdmin):
         return list(self._changelist(request).parts(applicable))[::-1]
 
     def _change_many(
-        self, request: HttpRequest, parts: Sequence[models.QuerySet], action: ActionLabels, options: dict[str, Any]
+        self, request: HttpRequest, parts: Sequence[models.QuerySet], action: ActionLabels, **options: Any
     ) -> Changed | None:
         options = {**options, "each_batch": partial(self._log_many, request, action), "by": operator_name(request)}
+        outcomes: list[Changed] = []
         try:
-            outcomes = [getattr(part, action.name)(**options) for part in parts]
-        except IntegrityError:
-            self.message_user(request, REFERENCED, messages.ERROR)
+            for part in parts:
+                outcomes.append(getattr(part, action.name)(**options))
+        except Exception as error:
+            is_committed = not connections[self.database].in_atomic_block
+            if count := is_committed and sum(each.changed for each in outcomes) + changed_before(error):
+                self.message_user(request, action.done % {"count": count}, messages.WARNING)
+            if not isinstance(error, IntegrityError):
+                raise
+            self.message_user(request, REST_REFERENCED if count else REFERENCED, messages.ERROR)
             return None
         total = Changed(*map(sum, zip(*outcomes, strict=True)))
         self._report(request, action, total)
         return total
 
     def _change_one(
-        self,
-        request: HttpRequest,
-        job: Job,
-        action: ActionLabels,
-        options: dict[str, Any],
-        form: ActionForm | None = None,
+        self, request: HttpRequest, job: Job, action: ActionLabels, form: ActionForm | None = None, **options: Any
     ) -> Any:
         """Apply *action* and report it. Return the method's result, or ``None`` if it is worth trying again."""
         call = call_of(job)
@@ -482,7 +493,7 @@ class JobActionsAdmin(ReadOnlyAdmin):
                 self.message_user(request, text % {"count": count}, messages.WARNING)
 
     def _log_many(self, request: HttpRequest, action: ActionLabels, job_ids: Iterable[int]) -> None:
-        log_many(request.user.pk, self.database, job_ids, str(action.history))
+        log_many(request.user.pk, self.model, self.database, job_ids, str(action.history))
 
     # Confirmation and redirects
 
@@ -527,6 +538,11 @@ class JobActionsAdmin(ReadOnlyAdmin):
 
     def _with_filters(self, request: HttpRequest, url: str) -> str:
         return add_preserved_filters({"preserved_filters": self.get_preserved_filters(request), "opts": self.opts}, url)
+
+
+def _with_actions(jobs: models.QuerySet) -> JobQuerySet:
+    """The manager of a proxy may return a plain queryset."""
+    return jobs if isinstance(jobs, JobQuerySet) else JobQuerySet(jobs.model, jobs.all().query, jobs.db)
 
 
 def _applies(action: ActionLabels, job: Job) -> bool:

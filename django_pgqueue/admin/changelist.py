@@ -260,7 +260,9 @@ class JobChangeList(ChangeList):
 
     def get_queryset(self, request: HttpRequest, exclude_parameters: Any = None) -> models.QuerySet:
         rows = super().get_queryset(request, exclude_parameters)
-        return with_json_text(rows, PREVIEW_BYTES, (*CALL_COLUMNS, "progress")).annotate(read_at=ClockTimestamp())
+        return with_json_text(rows, PREVIEW_BYTES, (*CALL_COLUMNS, "progress")).annotate(
+            pgqueue_read_at=ClockTimestamp()
+        )
 
     @property
     def status(self) -> Any:

@@ -356,7 +356,7 @@ class DependenciesFilter(ExactFilter):
         return dependencies_of(job)
 
     def matching(self, queryset: models.QuerySet, value: str) -> models.QuerySet:
-        job = queryset.model.objects.using(queryset.db).only("pk").filter(pk=value).first() if is_id(value) else None
+        job = Job.objects.using(queryset.db).only("pk").filter(pk=value).first() if is_id(value) else None
         return (
             queryset.none() if job is None else queryset.filter(pk__in=OwnRowSubquery(self.related(job).values("pk")))
         )

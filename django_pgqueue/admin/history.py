@@ -23,17 +23,17 @@ SELECT clock_timestamp(), %(user_id)s, %(content_type_id)s, entry.object_id, ent
 """
 
 
-def log_many(user_id: Any, database: str, job_ids: Iterable[int], message: str) -> None:
-    """Add a history entry by *user_id* for each of the jobs *job_ids* in *database*."""
-    jobs = Job.objects.using(database).filter(pk__in=job_ids).order_by("pk")
+def log_many(user_id: Any, model: type[Job], database: str, job_ids: Iterable[int], message: str) -> None:
+    """Add a history entry by *user_id* for each of the jobs *job_ids* in *database*. *model* may be a proxy."""
+    jobs = model._base_manager.using(database).filter(pk__in=job_ids).order_by("pk")
     connection = connections[router.db_for_write(LogEntry)]
     if connection.vendor != "postgresql":
         LogEntry.objects.log_actions(user_id, jobs.only("task_path"), CHANGE, message)
         return
     rows = jobs.values_list("pk", "task_path")
     parameters = {
-        "user_id": user_id,
-        "content_type_id": ContentType.objects.get_for_model(Job, for_concrete_model=False).pk,
+        "user_id": LogEntry._meta.get_field("user").get_db_prep_save(user_id, connection),
+        "content_type_id": ContentType.objects.get_for_model(model, for_concrete_model=False).pk,
         "action_flag": CHANGE,
         "message": message,
         "object_ids": [str(pk) for pk, _ in rows],

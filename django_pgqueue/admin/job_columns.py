@@ -125,7 +125,7 @@ def _call(job: Job) -> Call:
 
 def _now(job: Job) -> datetime:
     """The database's time when the list read *job*."""
-    return getattr(job, "read_at", None) or timezone.now()
+    return getattr(job, "pgqueue_read_at", None) or timezone.now()
 
 
 def _notes(job: Job, call: Call) -> Iterator[str]:

@@ -15,7 +15,7 @@ from django.db import connections, models
 from django.http import HttpRequest, HttpResponse, HttpResponseNotAllowed
 from django.shortcuts import get_object_or_404
 from django.template.response import TemplateResponse
-from django.urls import URLPattern, path
+from django.urls import URLPattern
 from django.utils import timezone
 from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
@@ -90,18 +90,15 @@ class JobAdmin(JobActionsAdmin, JobColumnsAdmin):
     )
 
     def get_urls(self) -> list[URLPattern]:
-        views: list[tuple[str, Any, str]] = [
-            ("dead-letters/", self.dead_letters_view, "dead_letters"),
-            ("tasks/", lambda request: task_stats.view(self, request), "tasks"),
-            ("tasks/pause/", lambda request: paused_tasks.pause_view(self, request), "pause_task"),
-            ("tasks/resume/", lambda request: paused_tasks.resume_view(self, request), "resume_task"),
-            ("groups/", lambda request: groups.view(self, request), "groups"),
-            ("<int:job_id>/stack/", self.stack_view, "stack"),
-        ]
         return [
-            path(route, self.admin_site.admin_view(view), name=self.url_name(name).removeprefix("admin:"))
-            for route, view, name in views
-        ] + super().get_urls()
+            self._path("dead-letters/", self.dead_letters_view, "dead_letters", "dead_letters_view"),
+            self._path("tasks/", lambda request: task_stats.view(self, request), "tasks"),
+            self._path("tasks/pause/", lambda request: paused_tasks.pause_view(self, request), "pause_task"),
+            self._path("tasks/resume/", lambda request: paused_tasks.resume_view(self, request), "resume_task"),
+            self._path("groups/", lambda request: groups.view(self, request), "groups"),
+            self._path("<int:job_id>/stack/", self.stack_view, "stack", "stack_view"),
+            *super().get_urls(),
+        ]
 
     # Change list
 

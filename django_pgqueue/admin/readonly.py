@@ -1,6 +1,5 @@
 """The base class of the admin pages: read-only by default, and bound to the database that stores the jobs."""
 
-from collections.abc import Callable
 from functools import wraps
 from typing import Any
 
@@ -10,12 +9,14 @@ from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
 from django.db import connections, models
 from django.http import HttpRequest, HttpResponse
 from django.template.response import TemplateResponse
-from django.urls import URLPattern, reverse
+from django.urls import URLPattern, path, reverse
 from django.utils.text import capfirst
 from django.utils.translation import gettext
 
 from django_pgqueue.models import Job
 from django_pgqueue.models.databases import jobs_database
+
+from .transactions import View, is_own_action, with_atomic_requests
 
 
 def unsupported_database_message(alias: str) -> str:
@@ -54,7 +55,25 @@ class ReadOnlyAdmin(admin.ModelAdmin):
                 pattern.callback = self._require_postgresql(pattern.callback)
         return patterns
 
-    def _require_postgresql(self, view: Callable[..., Any]) -> Callable[..., Any]:
+    def get_urls(self) -> list[URLPattern]:
+        patterns = super().get_urls()
+        for pattern in patterns:
+            if f"admin:{getattr(pattern, 'name', '')}" == self.url_name("changelist"):
+                pattern.callback = self._committing(pattern.callback, "changelist_view", "response_action")
+        return patterns
+
+    def _path(self, route: str, view: View, page: str, *methods: str) -> URLPattern:
+        """Return the pattern for one of this app's pages. A subclass overrides its *view* through *methods*."""
+        view = self._committing(self.admin_site.admin_view(view), *methods)
+        return path(route, view, name=self.url_name(page).removeprefix("admin:"))
+
+    def _committing(self, view: View, *methods: str) -> View:
+        """Let the actions of *view* commit by themselves; see `transactions`."""
+        return with_atomic_requests(
+            view, lambda request: self.database if is_own_action(self, request, methods) else None
+        )
+
+    def _require_postgresql(self, view: View) -> View:
         """Wrap *view* to show an explanation on other databases, such as SQLite in development."""
 
         @wraps(view)

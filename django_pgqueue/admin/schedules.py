@@ -140,7 +140,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
             self.message_user(request, text, level)
 
     def get_urls(self) -> list[URLPattern]:
-        view = self.admin_site.admin_view(self.action_view)
+        view = self._committing(self.admin_site.admin_view(self.action_view), "action_view")
         return [
             path(f"<int:schedule_id>/{name}/", view, {"name": name}, name=f"django_pgqueue_schedule_{name}")
             for name in ACTIONS

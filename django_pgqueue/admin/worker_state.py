@@ -64,9 +64,9 @@ def running_jobs(database: str, worker_name: str | None = None) -> dict[str, lis
     jobs = Job.objects.using(database).filter(status=Status.RUNNING).order_by("claimed_at")
     if worker_name is not None:
         jobs = jobs.filter(claimed_by__startswith=f"{worker_name}:")
-    columns = ("pk", "task_path", "claimed_by", "claimed_at", "read_at")
+    columns = ("pk", "task_path", "claimed_by", "claimed_at", "pgqueue_read_at")
     by_worker = defaultdict(list)
-    for job in jobs.annotate(read_at=ClockTimestamp()).values_list(*columns, named=True)[:READ_JOBS]:
+    for job in jobs.annotate(pgqueue_read_at=ClockTimestamp()).values_list(*columns, named=True)[:READ_JOBS]:
         by_worker[worker_name_from_owner(job.claimed_by)].append(job)
     return by_worker
 
@@ -76,6 +76,6 @@ def describe(job: Any, site_name: str) -> RunningJob:
     return RunningJob(
         job.pk,
         registry.name_of(job.task_path),
-        format_duration((job.read_at - job.claimed_at).total_seconds()),
+        format_duration((job.pgqueue_read_at - job.claimed_at).total_seconds()),
         reverse("admin:django_pgqueue_job_change", args=[job.pk], current_app=site_name),
     )

@@ -115,6 +115,14 @@ def require_postgresql(connection: Connection) -> None:
         )
 
 
+def unpooled_copy(connection: BaseDatabaseWrapper) -> BaseDatabaseWrapper:
+    """Return a copy of *connection* in autocommit mode. It bypasses Django's pool, which the caller may exhaust."""
+    copy = connection.copy()
+    copy.settings_dict["OPTIONS"].pop("pool", None)
+    copy.settings_dict["AUTOCOMMIT"] = True  # or a receiver of connection_created could begin a transaction
+    return copy
+
+
 def fetch(connection: Connection, sql: str, parameters: Mapping[str, Any]) -> list[tuple]:
     """Run *sql* and return its rows."""
     if _is_workers(connection):

@@ -528,12 +528,12 @@ class StoredCall(NamedTuple):
     """The columns of a job that may contain secrets, as `models.calls.call_of` reads them."""
 
     task_path: str
-    args_text: str
-    kwargs_text: str
-    arg_types_text: str | None
-    metadata_text: str | None
-    initial_metadata_text: str | None
-    history_text: str | None
+    pgqueue_args: str
+    pgqueue_kwargs: str
+    pgqueue_arg_types: str | None
+    pgqueue_metadata: str | None
+    pgqueue_initial_metadata: str | None
+    pgqueue_history: str | None
 
 
 def stored_calls(connection: Connection, ids: Sequence[int]) -> list[StoredCall]:

@@ -10,7 +10,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 
 from django_pgqueue.core import clock
 
-from .base import Connection, execute, fetch, run_unwrapped
+from .base import Connection, execute, fetch, run_unwrapped, unpooled_copy
 from .connection import is_pooled
 from .schema import Relation
 
@@ -67,7 +67,7 @@ def repairing_alone(connection: BaseDatabaseWrapper) -> Iterator[None]:
     A second connection holds the lock in a transaction, which a pooler respects. It has no snapshot and doesn't wait
     inside a statement, because a concurrent index build waits for every older snapshot.
     """
-    with closing(connection.copy()) as holder:
+    with closing(unpooled_copy(connection)) as holder:
         holder.set_autocommit(False)
         execute(holder, "SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
         while not run_unwrapped(holder, TRY_REPAIR_LOCK_SQL)[0][0][0]:

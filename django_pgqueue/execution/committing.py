@@ -16,6 +16,7 @@ from django_pgqueue.db.base import (
     is_session_in_transaction,
     require_postgresql,
     run_unwrapped,
+    unpooled_copy,
 )
 
 # Several statements in one query are one transaction.
@@ -91,12 +92,8 @@ def _is_free(connection: BaseDatabaseWrapper) -> bool:
 
 
 def _second_connection(connection: BaseDatabaseWrapper) -> BaseDatabaseWrapper:
-    """
-    Open another connection to the same database, bypassing Django's pool: the caller may hold its last connection.
-    """
-    copy = connection.copy()
-    copy.settings_dict["OPTIONS"].pop("pool", None)
-    copy.settings_dict["AUTOCOMMIT"] = True  # or a receiver of connection_created could begin the transaction
+    """Open another connection to the same database."""
+    copy = unpooled_copy(connection)
     before = is_brief_connection.set(True)
     try:
         copy.ensure_connection()

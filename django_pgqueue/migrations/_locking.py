@@ -19,7 +19,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django_pgqueue.core import clock
 from django_pgqueue.core.backoff import DoublingDelay
 from django_pgqueue.db import locks, schema, schema_locks
-from django_pgqueue.db.base import sqlstate_of
+from django_pgqueue.db.base import sqlstate_of, unpooled_copy
 from django_pgqueue.db.schema import Relation
 from django_pgqueue.db.schema_locks import Holder
 from django_pgqueue.problems.locks import describe_session
@@ -114,7 +114,7 @@ def changing_indexes(connection: BaseDatabaseWrapper, table: str) -> Iterator[No
 def _report_build_blockers(building: Any, tables: Sequence[Relation], is_done: threading.Event) -> None:
     delay = FIRST_REPORT_SECONDS
     while not is_done.wait(delay):
-        connection = building.copy()
+        connection = unpooled_copy(building)
         try:
             pids = schema_locks.build_blockers(connection, tables)
             has_reported = _report(connection, "change an index of", tables, pids)

@@ -178,7 +178,7 @@ def call_of(job: Any, *, typed: bool = True) -> Call:
         arg_types=stored_json(job, "arg_types") if typed else None,
         **{column: stored_json(job, column) for column in columns},
         earlier_calls=[entry.old_call for entry in read_history(stored_json(job, "history")) if entry.old_call],
-        is_complete=all(vars(job).get(f"{column}_text") != "" for column in CALL_COLUMNS),
+        is_complete=all(vars(job).get(f"pgqueue_{column}") != "" for column in CALL_COLUMNS),
     )
 
 
@@ -202,7 +202,7 @@ def with_json_text(
         template = f"CASE WHEN pg_column_size(%(expressions)s) > {max_bytes:d} THEN '' ELSE {template} END"
     names = json_columns(jobs.model)
     as_text = partial(models.Func, template=template, output_field=models.TextField())
-    return jobs.defer(*names).annotate(**{f"{name}_text": as_text(name) for name in columns or names})
+    return jobs.defer(*names).annotate(**{f"pgqueue_{name}": as_text(name) for name in columns or names})
 
 
 def json_columns(model: type[models.Model]) -> list[str]:
@@ -212,7 +212,7 @@ def json_columns(model: type[models.Model]) -> list[str]:
 def stored_json(job: Any, column: str) -> Any:
     """Return the value of a JSON *column* of *job*: `UNREADABLE` if it was skipped or invalid, ``None`` if deferred."""
     loaded = vars(job)
-    if (text := loaded.get(f"{column}_text")) is None:
+    if (text := loaded.get(f"pgqueue_{column}")) is None:
         return loaded.get(column)
     try:
         return json.loads(text)

@@ -37,6 +37,7 @@ from django_pgqueue.core.history import HistoryEntry, read_history
 from django_pgqueue.core.parsing import Duration
 from django_pgqueue.core.states import FINISHED, LIVE, WAITING, AttemptOutcome, CancelReason, Status
 from django_pgqueue.db import actions
+from django_pgqueue.db.base import unpooled_copy
 from django_pgqueue.db.edits import WaitingEditor
 from django_pgqueue.db.stacks import request_stack
 from django_pgqueue.exceptions import NoStack
@@ -334,7 +335,7 @@ class Job(models.Model):
     @alters_data
     def move(self, *, queue_name: str | None = None, priority: int | None = None, by: str = "") -> Changed:
         """Change this waiting job's queue or priority. See `JobQuerySet.move`, and `requeue` for the result."""
-        job = type(self).objects.using(database_of(self)).filter(pk=self.pk)
+        job = Job.objects.using(database_of(self)).filter(pk=self.pk)
         return self._change(job._move_action(queue_name, priority), by)
 
     @alters_data
@@ -396,7 +397,7 @@ class Job(models.Model):
         Raises like `requeue`.
         """
         alias = database_of(self)
-        jobs = type(self).objects.using(alias)
+        jobs = type(self)._base_manager.using(alias)
         with transaction.atomic(using=alias):  # keeps the row locked, so that the last entry is this one
             if not self._change(actions.RUN_AGAIN, by):
                 return None
@@ -416,14 +417,14 @@ class Job(models.Model):
         not respond.
         """
         alias = database_of(self)
-        connection = connections[alias].copy()  # a NOTIFY in the caller's transaction would wait for its commit
+        connection = unpooled_copy(connections[alias])  # a NOTIFY in the caller's transaction would wait for its commit
         try:
             text = request_stack(connection, self.pk)
         finally:
             connection.close()
         if text:
             return text
-        if not type(self).objects.using(alias).filter(pk=self.pk, status=Status.RUNNING).exists():
+        if not Job.objects.using(alias).filter(pk=self.pk, status=Status.RUNNING).exists():
             raise NoStack(f"Job {self.pk} is not running.")
         if text is None:
             raise NoStack(
@@ -434,7 +435,7 @@ class Job(models.Model):
 
     def _change(self, action: actions.Action, by: str) -> Changed:
         # using() would return a queryset, which does not have this method of the manager.
-        return type(self).objects.db_manager(database_of(self)).change_one(action, self.pk, by)
+        return Job.objects.db_manager(database_of(self)).change_one(action, self.pk, by)
 
 
 class JobAttempt(models.Model):

@@ -20,6 +20,7 @@ from django_pgqueue.functions import ClockTimestamp
 
 from .databases import QueueQuerySet
 from .jobs import Job
+from .statuses import stored_statuses
 from .task_paths import paths_called, resolve_task_name, task_hint, task_paths
 from .workers import Worker
 
@@ -123,12 +124,17 @@ def _may_start(backend: ConfiguredBackend, path: str) -> bool:
         return True
 
 
-def missed_jobs_warning(using: str, statuses: Collection[str], names: Iterable[str] | None) -> str:
+def missed_jobs_warning(
+    using: str, statuses: Collection[str], filters: Collection[str], names: Iterable[str] | None
+) -> str:
     """
     Return a warning if an action on jobs in *statuses* may miss some, because workers are postponing them.
 
-    *names* are those of the selected tasks, or ``None`` if they aren't known.
+    *filters* are the statuses or states that the operator has selected, if any. *names* are those of the selected
+    tasks, or ``None`` if they aren't known.
     """
+    if filters:
+        statuses = {status for name in filters for status in stored_statuses(name) if status in statuses}
     paused = _paused_paths(using) if {Status.PENDING, Status.BLOCKED} & {*statuses} else set()
     if paused and names is not None:
         paused = {

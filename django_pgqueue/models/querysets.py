@@ -1,7 +1,8 @@
 """The queryset of jobs, which applies the actions of `db.actions` in batches, in the caller's transaction."""
 
 import time
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from datetime import datetime
 from typing import Any, NamedTuple, Self
 
@@ -32,6 +33,7 @@ from django_pgqueue.db.rescheduling import Rescheduler
 
 from .databases import M, QueueQuerySet, jobs_database
 from .selections import Batch, Selection
+from .slices import whole_table
 from .task_paths import resolve_task_name, task_paths
 
 BATCH_ROWS = 1_000  # how many jobs an action changes in one transaction
@@ -41,6 +43,8 @@ BATCH_ROWS = 1_000  # how many jobs an action changes in one transaction
 # requeue gives up on a key after KEY_TIMEOUT_MILLISECONDS, and stops isolating such keys after BATCH_TIMEOUT_SECONDS.
 KEY_TIMEOUT_MILLISECONDS = 20
 BATCH_TIMEOUT_SECONDS = 0.5
+
+_CHANGED_BEFORE = "django_pgqueue_changed"  # an attribute of the error that stops an action
 
 
 class Changed(NamedTuple):
@@ -60,6 +64,14 @@ class Changed(NamedTuple):
 
     def __bool__(self) -> bool:
         return self.changed > 0
+
+
+class Rescheduled(NamedTuple):
+    """The counts of a reschedule, unless it was refused, the new time, and how many jobs it made earlier."""
+
+    changed: Changed | None
+    time: datetime
+    brought_forward: int
 
 
 EachBatch = Callable[[set[int]], object]
@@ -279,11 +291,13 @@ class JobQuerySet(QueueQuerySet[M]):
             output_field=models.DateTimeField(),
         )
         deleted = 0
-        for batch in self._select(statuses, finished_at__lt=age).batches(only_applicable=True):
-            with transaction.atomic(using=using, savepoint=self._is_dry_run):
-                deleted += pruning.delete_finished(connections[using], [*batch], statuses, seconds, keep_blocking=True)
-                if self._is_dry_run:
-                    transaction.set_rollback(True, using=using)
+        with self._counting_on_error(lambda: deleted):
+            for batch in self._select(statuses, finished_at__lt=age).batches(only_applicable=True):
+                with transaction.atomic(using=using, savepoint=self._is_dry_run):
+                    count = pruning.delete_finished(connections[using], [*batch], statuses, seconds, keep_blocking=True)
+                    if self._is_dry_run:
+                        transaction.set_rollback(True, using=using)
+                deleted += count  # Only now, because the commit checks the foreign keys.
         return deleted
 
     def _move_action(
@@ -322,21 +336,23 @@ class JobQuerySet(QueueQuerySet[M]):
             job.pk: start + seconds * index / len(jobs) for index, job in enumerate(jobs) if not job.lane_waits
         }
         action = actions.requeue_with(keep_time, due_times)
-        batches = selection.split([(job.pk, job.status) for job in jobs])
-        results = [self._apply(action, selection, batch, each_batch, by) for batch in batches]
-        return _add(Changed(0, 0, 0, key_held), *results)
+        total = Changed(0, 0, 0, key_held)
+        with self._counting_on_error(lambda: total.changed):
+            for batch in selection.split([(job.pk, job.status) for job in jobs]):
+                total = _add(total, self._apply(action, selection, batch, each_batch, by))
+        return total
 
     def _requeue_order(self, jobs: models.QuerySet) -> tuple[list[Any], int]:
         """Return the jobs that can be requeued, sorted like an ordered group, and how many can't for their keys."""
         superseded = self._superseded(jobs)
         live = self._all().filter(status__in=LIVE, task_path=OuterRef("task_path"), job_key=OuterRef("job_key"))
         # Counted, because with a LIMIT the planner may scan the table for the first match.
-        holders = Subquery(live.values(count=models.Func("pk", function="count")))
-        columns = ("pk", "status", "priority", "lane_place", "lane_waits", "task_path", "job_key", "holders")
-        rows = set(jobs.annotate(holders=holders).values_list(*columns, named=True))
+        holders = Subquery(live.values(pgqueue_count=models.Func("pk", function="count")))
+        columns = ("pk", "status", "priority", "lane_place", "lane_waits", "task_path", "job_key", "pgqueue_holders")
+        rows = set(jobs.annotate(pgqueue_holders=holders).values_list(*columns, named=True))
         by_key: dict[Any, Any] = {}
         for row in sorted(rows, key=lambda row: (-row.priority, row.lane_place or row.pk)):
-            if not row.holders and row.pk not in superseded:
+            if not row.pgqueue_holders and row.pk not in superseded:
                 by_key.setdefault((row.task_path, row.job_key or row.pk), row)
         return list(by_key.values()), len(rows) - len(by_key)
 
@@ -375,11 +391,23 @@ class JobQuerySet(QueueQuerySet[M]):
     ) -> Changed:
         selection = selection or self._select(action.from_statuses)
         total = Changed(0, 0, skipped=selection.omitted)
-        for batch in selection.batches(only_applicable=False):
-            kept = {job_id: status for job_id, status in batch.items() if job_id not in superseded}
-            left_out = Changed(0, 0, 0, key_held=len(batch) - len(kept))
-            total = _add(total, left_out, self._apply(action, selection, kept, each_batch, by))
+        with self._counting_on_error(lambda: total.changed):
+            for batch in selection.batches(only_applicable=False):
+                kept = {job_id: status for job_id, status in batch.items() if job_id not in superseded}
+                left_out = Changed(0, 0, 0, key_held=len(batch) - len(kept))
+                total = _add(total, left_out, self._apply(action, selection, kept, each_batch, by))
         return total
+
+    @contextmanager
+    def _counting_on_error(self, changed: Callable[[], int]) -> Iterator[None]:
+        """If the block raises, record in the error how many jobs its committed batches have *changed*."""
+        try:
+            yield
+        except BaseException as error:
+            if changed() and not (self._is_dry_run or connections[self._write_alias].in_atomic_block):
+                vars(error)[_CHANGED_BEFORE] = changed()
+                error.add_note(describe_stop(changed()))
+            raise
 
     def _apply(
         self, action: actions.Action, selection: Selection, batch: Batch, each_batch: EachBatch | None, by: str
@@ -393,7 +421,7 @@ class JobQuerySet(QueueQuerySet[M]):
         return Changed(changeable, 0, len(ids) - changeable - key_held, key_held, running)
 
     def _all(self) -> Self:
-        jobs = type(self)(self.model, using=self._write_alias)
+        jobs = whole_table(self.using(self._write_alias))
         return jobs.dry_run() if self._is_dry_run else jobs
 
     def _select(self, statuses: Collection[str], **conditions: Any) -> Selection:
@@ -403,6 +431,15 @@ class JobQuerySet(QueueQuerySet[M]):
     def _write_alias(self) -> str:
         # Not `db`, which may be a replica.
         return self._db or jobs_database(self.model)  # type: ignore[attr-defined]
+
+
+def changed_before(error: BaseException) -> int:
+    """Return how many jobs an action had changed, and committed, when it raised *error*."""
+    return getattr(error, _CHANGED_BEFORE, 0)
+
+
+def describe_stop(changed: int) -> str:
+    return f"The action stopped after it had changed or deleted {changed} job(s)."
 
 
 def editor_for(
@@ -423,15 +460,15 @@ def rescheduler_for(when: datetime | Duration, using: str) -> Rescheduler:
 
 
 def reschedule_and_count(
-    jobs: JobQuerySet, when: datetime | Duration, reschedule: Callable[[datetime], Any]
-) -> tuple[Any, datetime, int]:
-    """Call *reschedule* with the time for *when*. Return its result, the time, and how many *jobs* it made earlier."""
+    jobs: JobQuerySet, when: datetime | Duration, reschedule: Callable[..., Changed | None]
+) -> Rescheduled:
+    """Call *reschedule*, which changes *jobs*, with the time for *when* as its argument of that name."""
     time = rescheduler_for(when, jobs.db).time
     later = jobs.filter(status__in=WAITING, available_at__gt=time).filter(available_at__gt=Now()).dry_run()
     count = later.reschedule(time).changed
-    if not (changed := reschedule(time)):
-        return changed, time, 0
-    return changed, time, max(count - later.reschedule(time).changed, 0) if changed.busy else count
+    if not (changed := reschedule(when=time)):
+        return Rescheduled(changed, time, 0)
+    return Rescheduled(changed, time, max(count - later.reschedule(time).changed, 0) if changed.busy else count)
 
 
 def times_to_keep(jobs: models.QuerySet) -> dict[int, datetime]:

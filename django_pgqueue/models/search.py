@@ -25,7 +25,7 @@ from django_pgqueue.functions import OwnRowSubquery
 
 from .calls import CALL_COLUMNS, PREVIEW_BYTES, UNREADABLE, Call, call_of, with_json_text
 from .jobs import JobAttempt
-from .slices import SearchResult, has_id, slices, slices_to_search
+from .slices import SearchResult, has_id, slices, slices_to_search, whole_table
 from .task_paths import task_paths
 
 ID_PREFIX = "#"
@@ -125,7 +125,7 @@ class Search:
         if self._id is not None:
             rows = rows.exclude(pk=self._id)
         candidates = sorted(rows.values_list("pk", "task_path"), reverse=True)
-        table = jobs.model.objects.using(jobs.db).only("task_path", "job_key", "last_error")
+        table = whole_table(jobs).only("task_path", "job_key", "last_error")
         for start in range(0, len(candidates), BATCH_ROWS):
             batch = candidates[start : start + BATCH_ROWS]
             found = {pk for pk, task_path in batch if task_path in self._paths}  # a path is never a secret
@@ -196,7 +196,7 @@ def is_id(text: str) -> bool:
 def _in_group(jobs: models.QuerySet, lane: str) -> models.QuerySet:
     live = jobs.filter(status__in=(Status.PENDING, Status.BLOCKED, Status.RUNNING))  # as in the index on lane
     if lane.startswith(ID_PREFIX) and is_id(lane[1:]):
-        return live.filter(lane=OwnRowSubquery(jobs.model.objects.filter(pk=int(lane[1:])).values("lane")[:1]))
+        return live.filter(lane=OwnRowSubquery(whole_table(jobs).filter(pk=int(lane[1:])).values("lane")[:1]))
     rows = live.filter(lane=lane)
     # A group may be named after a secret, such as the API key that its rate limit is for.
     sample = with_json_text(rows.only("task_path").order_by("lane"), columns=CALL_COLUMNS)[:1]

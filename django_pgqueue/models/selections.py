@@ -3,11 +3,14 @@ Read the jobs of a queryset in batches, such that changing one batch doesn't bri
 
 A filter that depends only on each job's own row is evaluated for each batch, which needs little memory. Any other, such
 as a subquery with a limit, would match other jobs once the first have changed. It is evaluated once.
+
+Here and elsewhere, annotations on jobs start with ``pgqueue_``, because they share their names with the project's
+relations to jobs and the attributes of its proxies.
 """
 
 from collections.abc import Iterator, Sequence
 from functools import cached_property
-from typing import Any
+from typing import Any, NamedTuple
 
 from django.core.exceptions import EmptyResultSet
 from django.db import models
@@ -17,7 +20,7 @@ from django.db.models.sql.where import NothingNode, WhereNode
 from django_pgqueue.functions import ClockTimestamp, OwnRowExpression
 
 from .limits import DeferredCall
-from .slices import has_id
+from .slices import has_id, whole_table
 
 Batch = dict[int, str]  # The status in which each job was selected, by id.
 
@@ -38,6 +41,13 @@ _PLAIN_EXPRESSIONS = (
 )
 
 
+class _Snapshot(NamedTuple):
+    """The ids and statuses of the jobs that meet an action's conditions, and the number of the others."""
+
+    rows: list[tuple[int, str]]
+    omitted: int
+
+
 class Selection:
     """The jobs of *queryset*. The action applies to those that meet *conditions*, and takes *size* at a time."""
 
@@ -47,25 +57,25 @@ class Selection:
         self._queryset = queryset
         self._size = size
         self._conditions = models.Q(**conditions)
-        self._table = models.QuerySet[Any](queryset.model, using=queryset.db)
+        self._table = whole_table(queryset)
         self._is_lazy = depends_only_on_own_row(queryset)
 
     @property
     def applicable(self) -> models.QuerySet:
         """The jobs that meet the conditions, in a queryset that can be filtered."""
-        jobs = self._queryset if self._is_lazy else self._table.filter(has_id(pk for pk, _ in self._snapshot[0]))
+        jobs = self._queryset if self._is_lazy else self._table.filter(has_id(pk for pk, _ in self._snapshot.rows))
         return jobs.filter(self._conditions).order_by()
 
     def batches(self, *, only_applicable: bool) -> Iterator[Batch]:
         """Yield the jobs in ascending order of their ids, except for those that are `omitted`."""
         if not self._is_lazy:
-            return self.split(self._snapshot[0])
+            return self.split(self._snapshot.rows)
         return self._read_lazily(self.applicable if only_applicable else self._queryset)
 
     @property
     def omitted(self) -> int:
         """How many jobs were only counted, because they don't meet the conditions."""
-        return 0 if self._is_lazy else self._snapshot[1]
+        return 0 if self._is_lazy else self._snapshot.omitted
 
     def split(self, rows: Sequence[tuple[int, str]]) -> Iterator[Batch]:
         return (dict(rows[start : start + self._size]) for start in range(0, len(rows), self._size))
@@ -89,8 +99,7 @@ class Selection:
             batch = dict(rows.filter(pk__gt=max(batch))[: self._size]) if len(batch) == self._size else {}
 
     @cached_property
-    def _snapshot(self) -> tuple[list[tuple[int, str]], int]:
-        """The ids and statuses of the jobs that meet the conditions, and the number of the others."""
+    def _snapshot(self) -> _Snapshot:
         # Compiled on its own: a filter would change what a window sees, and in a subquery Django renames the table.
         # A union can be ordered by the status only if that is selected.
         try:
@@ -100,13 +109,14 @@ class Selection:
                 .as_sql()
             )
         except EmptyResultSet:
-            return [], 0
+            return _Snapshot([], 0)
         ids = expressions.RawSQL(f"SELECT selected_id FROM ({sql}) AS selected (selected_id)", parameters)
         id_if_applicable = models.Case(models.When(self._conditions, then="pk"))
-        groups = self._table.filter(pk__in=ids).annotate(job=id_if_applicable).values_list("job", "status")
-        rows = list(groups.annotate(models.Count("pk")).order_by("job"))
-        return [(pk, status) for pk, status, _ in rows if pk is not None], sum(
-            count for pk, _, count in rows if pk is None
+        groups = self._table.filter(pk__in=ids).values("status", pgqueue_id=id_if_applicable).order_by("pgqueue_id")
+        rows = groups.annotate(pgqueue_count=models.Count("pk")).values_list("pgqueue_id", "status", "pgqueue_count")
+        return _Snapshot(
+            rows=[(pk, status) for pk, status, _ in rows if pk is not None],
+            omitted=sum(count for pk, _, count in rows if pk is None),
         )
 
 
@@ -126,7 +136,7 @@ def _starts_with_id(query: Any) -> bool:
 
 def exists_already(jobs: models.QuerySet) -> models.Q:
     """Return a condition that leaves out the jobs that an action creates: copies, and those of deferred calls."""
-    table = jobs.model.objects.using(jobs.db)
+    table = whole_table(jobs)
     newest = table.order_by("-pk").values_list("pk", flat=True).first() or 0
     # After loaddata, another job may have the id that a call has reserved.
     calls = DeferredCall.objects.using(jobs.db).exclude(models.Exists(table.filter(pk=models.OuterRef("job_id"))))

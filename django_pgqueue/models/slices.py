@@ -8,6 +8,7 @@ newest first. A list reads only the first slice unless the user asks for a full 
 from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
 
+from django.apps import apps
 from django.core.exceptions import EmptyResultSet
 from django.db import connections, models
 
@@ -28,9 +29,14 @@ class Slice(NamedTuple):
     is_last: bool  # With this slice, the whole table has been read.
 
 
+def whole_table(jobs: models.QuerySet) -> Any:
+    """Return all jobs in the database of *jobs*. Their model may be a proxy, whose manager hides some."""
+    return apps.get_model("django_pgqueue", "Job").objects.using(jobs.db)
+
+
 def slices(rows: models.QuerySet, last_id: int | None = None) -> Iterator[Slice]:
     """Yield primary key ranges of SLICE_ROWS rows that cover the table of *rows* up to *last_id*, newest first."""
-    table = rows.model.objects.using(rows.db).order_by("-pk").values_list("pk", flat=True)
+    table = whole_table(rows).order_by("-pk").values_list("pk", flat=True)
     rest = models.Q() if last_id is None else models.Q(pk__lte=last_id)
     while (boundary := table.filter(rest)[SLICE_ROWS:].first()) is not None:
         yield Slice(rest & models.Q(pk__gt=boundary), is_last=False)

@@ -22,7 +22,6 @@ from django_pgqueue.models.calls import calls_by_id
 from django_pgqueue.models.dependencies import failed_dependencies_of
 from django_pgqueue.models.pauses import missed_jobs_warning
 from django_pgqueue.models.querysets import Changed, JobQuerySet, reschedule_and_count, times_to_keep
-from django_pgqueue.models.statuses import stored_statuses
 
 from ..arguments import Merge, add_option, as_list, check_queues, parsed_by
 from . import filters
@@ -136,7 +135,8 @@ def change_jobs(name: str, command: Invocation) -> None:
     jobs = _selection(command, JOB_ACTIONS[name])
     missing = len(ids) - jobs.count() if ids else 0
     try:
-        changed, details = _apply(name, command, jobs.dry_run() if command.is_dry_run else jobs)
+        with command.reporting_stop():
+            changed, details = _apply(name, command, jobs.dry_run() if command.is_dry_run else jobs)
     except ValueError as error:
         raise CommandError(_without_secrets(command, str(error))) from error
     if command.options["json"]:
@@ -158,15 +158,12 @@ def change_jobs(name: str, command: Invocation) -> None:
 
 def _warn_about_paused_tasks(command: Invocation, action: JobAction) -> None:
     options = command.options
-    statuses = set(action.from_statuses)
-    if chosen := filters.statuses(options):
-        statuses &= {status for name in chosen for status in stored_statuses(name)}
     names: Iterable[str] | None
     if options["ids"]:
         names = command.jobs.filter(pk__in=options["ids"]).values_list("task_path", flat=True)
     else:
         names = [name.strip() for value in as_list(options["task"]) for name in value.split(",")] or None
-    if text := missed_jobs_warning(command.backend.database, statuses, names):
+    if text := missed_jobs_warning(command.backend.database, action.from_statuses, filters.statuses(options), names):
         command.note(f"Warning: {text}")
 
 
@@ -225,6 +222,7 @@ def _reschedule(command: Invocation, jobs: JobQuerySet[Job]) -> tuple[Changed, d
     changed, time, count = reschedule_and_count(
         jobs, command.options["to"], partial(jobs.reschedule, by=command.operator)
     )
+    assert changed is not None
     if mistake := likely_mistake(command.options["to"]):
         command.note(f"Warning: {mistake}")
     if not count:

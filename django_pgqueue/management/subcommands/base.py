@@ -2,7 +2,8 @@
 
 import getpass
 from argparse import SUPPRESS
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
 
@@ -14,7 +15,7 @@ from django_pgqueue.backend import PgQueueBackend
 from django_pgqueue.core.parsing import parse_integer
 from django_pgqueue.core.text import encodable, escape_line, escape_lines, escaped_json
 from django_pgqueue.models import Job
-from django_pgqueue.models.querysets import JobQuerySet
+from django_pgqueue.models.querysets import JobQuerySet, changed_before, describe_stop
 
 from ..arguments import parsed_by
 
@@ -52,6 +53,16 @@ class Invocation:
     def outcome(self, text: str) -> str:
         """Return the *text* that reports a change, marked if this is a dry run."""
         return f"Dry run, nothing was changed: {text}" if self.is_dry_run else text
+
+    @contextmanager
+    def reporting_stop(self, earlier: int = 0) -> Iterator[None]:
+        """If the action in the block stops halfway, say how many jobs it has changed, including *earlier* ones."""
+        try:
+            yield
+        except BaseException as error:
+            if (count := earlier + changed_before(error)) and not self.is_dry_run:
+                self.note(describe_stop(count))
+            raise
 
     def get_job(self, job_id: int, jobs: QuerySet[Job] | None = None) -> Job:
         """Return a job of the backend, or of *jobs*. Raises ``CommandError`` if there is none."""

@@ -41,12 +41,12 @@ def prune(command: Invocation) -> None:
         raise CommandError(f"Cannot prune {live[0]} jobs. --status must be one of: {', '.join(PRUNABLE)}.")
     jobs = filters.searched(command, filters.filtered(command, command.jobs))
     jobs = jobs.dry_run() if command.is_dry_run else jobs
-    rows = []
+    rows: list[dict[str, Any]] = []
     for status in statuses:
         stored = Status.CANCELLED if status == filters.EXPIRED else status
-        deleted = jobs.filter(filters.has_status(status, jobs.db)).prune(
-            command.options["older_than"], statuses=[stored]
-        )
+        selected = jobs.filter(filters.has_status(status, jobs.db))
+        with command.reporting_stop(earlier=sum(row["deleted"] for row in rows)):
+            deleted = selected.prune(command.options["older_than"], statuses=[stored])
         text = command.outcome(f"{deleted} {status} job(s) deleted.")
         rows.append({"text": text, "deleted": deleted, **command.dry_run_json})
     command.print_rows(rows)

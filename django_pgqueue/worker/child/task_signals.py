@@ -12,8 +12,8 @@ import logging
 from collections.abc import Callable, Iterator, Sequence
 
 from django_pgqueue.core import clock
-from django_pgqueue.core.loggers import EnabledLoggers
 from django_pgqueue.core.errors import clear_frames
+from django_pgqueue.core.loggers import EnabledLoggers
 from django_pgqueue.core.outcomes import Outcome
 from django_pgqueue.execution import attempt
 from django_pgqueue.execution.attempt import FinishedAttempt

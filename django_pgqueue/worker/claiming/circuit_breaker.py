@@ -133,5 +133,5 @@ def _without_secrets(reason: str, row: ClaimedJob) -> str:
     """Mask the reason for an outage now, because the pause doesn't record which job gave it."""
     from django_pgqueue.models.calls import call_of  # it imports Django's debug views, which few workers need
 
-    columns = {f"{name}_text": getattr(row, name) for name in ("args", "kwargs", "arg_types", "metadata")}
+    columns = {f"pgqueue_{name}": getattr(row, name) for name in ("args", "kwargs", "arg_types", "metadata")}
     return call_of(SimpleNamespace(task_path=row.task_path, **columns)).scrub(reason)

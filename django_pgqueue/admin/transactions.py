@@ -1,0 +1,57 @@
+"""
+Keep this app's actions out of the transaction that ``ATOMIC_REQUESTS`` opens on the jobs database.
+
+A bulk action commits batch by batch, or it would keep every job and key locked until it ends. An action must also see
+the errors of its own commit. Django can exempt only a whole view, but a list's view also runs the project's actions,
+which may rely on the transaction. So the view is exempt, and opens the transactions itself.
+"""
+
+from collections.abc import Callable, Iterable
+from contextlib import ExitStack
+from functools import wraps
+from typing import Any
+
+from django.contrib import admin
+from django.db import connections, transaction
+from django.http import HttpRequest
+
+View = Callable[..., Any]
+
+
+def with_atomic_requests(view: View, exempt_alias: Callable[[HttpRequest], str | None]) -> View:
+    """Return *view* such that ``ATOMIC_REQUESTS`` doesn't apply to the *exempt_alias* of a request."""
+    aliases = [alias for alias in connections if alias not in getattr(view, "_non_atomic_requests", ())]
+
+    @wraps(view)
+    def wrapper(request: HttpRequest, *args: Any, **kwargs: Any) -> Any:
+        atomic = [alias for alias in aliases if connections.settings.get(alias, {}).get("ATOMIC_REQUESTS")]
+        exempt = exempt_alias(request) if atomic else None
+        with ExitStack() as stack:
+            for alias in reversed(atomic):  # Django's order
+                if alias != exempt:
+                    stack.enter_context(transaction.atomic(alias))
+            return view(request, *args, **kwargs)
+
+    vars(wrapper).pop("_non_atomic_requests", None)  # Django would add to the set that *view* shares with it.
+    for alias in connections:
+        wrapper = transaction.non_atomic_requests(alias)(wrapper)
+    return wrapper
+
+
+def is_own_action(model_admin: admin.ModelAdmin, request: HttpRequest, methods: Iterable[str]) -> bool:
+    """Return whether *request* changes something, and no subclass has replaced its action or the view's *methods*."""
+    if request.method != "POST" or not model_admin.admin_site.has_permission(request):
+        return False
+    ours = next(base for base in type(model_admin).__mro__ if base.__module__.startswith("django_pgqueue."))
+    functions = {name: getattr(type(model_admin), name) for name in methods}
+    if "changelist_view" in functions:
+        names = request.POST.getlist("action")
+        actions = {name: action for name, action in model_admin.get_actions(request).items() if name in names}
+        if not actions or "_save" in request.POST:  # The latter is for a subclass's list_editable.
+            return False
+        functions |= {name: _function_of(action) for name, action in actions.items()}
+    return all(function is getattr(ours, name, None) for name, function in functions.items())
+
+
+def _function_of(action: Any) -> View:
+    return action[0] if isinstance(action, tuple) else action.func  # a tuple before Django 6.1
