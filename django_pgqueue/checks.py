@@ -277,5 +277,5 @@ def check_queries_are_not_cached(app_configs: Any = None, **kwargs: Any) -> Iter
 def check_sessions_are_not_pooled(app_configs: Any = None, **kwargs: Any) -> Iterable[CheckMessage]:
     ours = our_backends()
     with suppress(ImproperlyConfigured):  # E001 reports it
-        if not all(backend.settings.reuse_connections for backend in ours):
+        if any(backend.settings.reuse_connections is conf.Reuse.NEVER for backend in ours):
             yield from warnings_without_reuse()

@@ -426,8 +426,8 @@ def task(
     :param on_failure: Whether later jobs with the *order_key* of a dead letter ``"continue"``, or ``"wait"`` until it
         is requeued or discarded. Default: ``"continue"``.
     :param if_exists: What ``enqueue()`` does if a live job has the *job_key*: ``"keep"`` that job, ``"replace"`` its
-        call, replace and postpone it (``"debounce"``), or raise `JobKeyHeld` (``"error"``). Default: ``"keep"``.
-    :param delay: With ``"debounce"``, the duration from the last call until the job is due. To postpone any other job,
+        call, replace and delay it (``"debounce"``), or raise `JobKeyHeld` (``"error"``). Default: ``"keep"``.
+    :param delay: With ``"debounce"``, the duration from the last call until the job is due. To delay any other job,
         write ``using(run_after=...)``. Default: none.
     :param max_delay: With ``"debounce"``, the longest duration from the first call until the job is due. Default: none.
     :raises InvalidTask: If an option is invalid.

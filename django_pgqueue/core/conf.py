@@ -13,6 +13,7 @@ import sys
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
 from datetime import UTC, datetime
+from enum import Enum
 from importlib.util import find_spec
 from typing import Any, Literal, get_args
 from urllib.parse import parse_qsl, urlsplit
@@ -25,7 +26,15 @@ from . import parsing
 from .backoff import Backoff, is_backoff
 from .errors import storable_text
 
-Reuse = bool | Literal["always"]
+
+class Reuse(Enum):
+    """The option REUSE_CONNECTIONS, by its value in the settings. `execution.logins` describes the effects."""
+
+    NEVER = False
+    IF_RESET = True
+    ALWAYS = "always"
+
+
 Notify = Literal["asleep", "always", "never"]  # when an enqueue notifies workers
 
 MAX_QUEUE_NAME_LENGTH = 128
@@ -63,7 +72,7 @@ class Options:
     - *retention_seconds*: how long jobs that need no operator are kept: done, expired or cancelled by their task.
       ``None`` keeps them. Other jobs are always kept.
     - *notify*: whether an enqueue notifies workers only if one is asleep, always, or never.
-    - *reuse_connections*: if false, every job opens a new database session. See `execution.logins` for "always".
+    - *reuse_connections*: whether a job may get the database session of an earlier one.
     - *message_queue*: the queue of the jobs that send messages to *broker_exchange* at *broker_url*.
     - *broker_password*: overrides the password in the URL. Its name makes Django's error reports hide it.
     - *max_json_bytes*: the size limit of a job's arguments, and of its result, as JSON.
@@ -85,7 +94,7 @@ class Options:
     broker_password: str | None = field(default=None, repr=False)
     broker_exchange: str = "amq.topic"
     message_queue: str = "messages"
-    reuse_connections: Reuse = True
+    reuse_connections: Reuse = Reuse.IF_RESET
     max_json_bytes: int = parsing.MEGABYTE
     middleware: tuple[str, ...] = ()
     capture_log_lines: int = 0
@@ -210,9 +219,9 @@ def _parse_option(name: str, value: Any) -> Any:
 
 def _parse_reuse(value: object) -> Reuse:
     if isinstance(value, str) and value.strip().lower() == "always":
-        return "always"
+        return Reuse.ALWAYS
     try:
-        return parsing.parse_boolean(value)
+        return Reuse(parsing.parse_boolean(value))
     except ValueError:
         raise ValueError(f"'REUSE_CONNECTIONS' must be True, False or 'always', not {value!r:.80}.") from None
 

@@ -112,7 +112,7 @@ def next_match(expression: str, zone: tzinfo, after: datetime) -> datetime | Non
     start -= _instants(start, zone)[-1] - after  # in a period that clocks will repeat, earlier times come again
     found: list[datetime] = []
     for wall in _matches(expression, start):
-        if wall.year > start.year + SEARCHED_YEARS:  # clocks skip every match
+        if wall.year > start.year + SEARCHED_YEARS:  # Every match falls into an hour that a clock change skips.
             break
         while not (instants := _instants(wall, zone)) and is_fixed:
             wall += timedelta(minutes=1)

@@ -21,7 +21,7 @@ from typing import Any
 MAX_MESSAGE_CHARS = 2_000
 MAX_TRACEBACK_CHARS = 64_000
 MAX_FRAMES = 60
-MAX_READ_FRAMES = 1_000  # before our own are omitted
+MAX_READ_FRAMES = 1_000  # Frames to read, including this package's, which are then omitted.
 MAX_LINE_CHARS = 4_000
 MAX_CLASS_CHARS = 255
 

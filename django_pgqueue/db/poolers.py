@@ -57,9 +57,9 @@ def tenant_warning(alias: str) -> str:
     )
 
 
-def reuse_advice(reuse: Reuse) -> str:
+def reuse_advice(*options: Reuse) -> str:
     """Return how to avoid a login for each job behind a pooler in transaction mode, or "" if that isn't advisable."""
-    if reuse is not True or tenant_aliases():
+    if Reuse.IF_RESET not in options or tenant_aliases():
         return ""
     return (
         "Each job that runs a query logs in to the pooler. To keep those connections, as CONN_MAX_AGE does for "

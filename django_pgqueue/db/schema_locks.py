@@ -19,7 +19,7 @@ SET_TIMEOUTS_SQL = """
 SELECT set_config('lock_timeout', %(lock)s, %(is_local)s), set_config('statement_timeout', %(statement)s, %(is_local)s)
 """
 
-# The job table says how long renewals may be delayed, whatever the workers' release and settings are.
+# A lock must not outlast the next lease. Read that from the jobs, because workers' settings differ.
 SHORTEST_LEASE_SQL = """
 SELECT EXTRACT(EPOCH FROM min(lease_until) - statement_timestamp())::float8
   FROM django_pgqueue_job

@@ -73,15 +73,15 @@ def _attach_session(connection: Any, request: SessionRequest, reuse: Reuse, open
     """Give a new *connection* the session that suits it, if any. Return why it will be closed after its job, or ""."""
     session_class = _session_class(connection, Address.of(request.parameters))
     if request.has_own_pool:
-        return "its backend has a pool of its own, which resets no sessions." if reuse else ""
-    if not reuse:
+        return "its backend has a pool of its own, which resets no sessions." if reuse is not Reuse.NEVER else ""
+    if reuse is Reuse.NEVER:
         return "the option REUSE_CONNECTIONS is off."
     if session_class is None:
         return "the worker can't tell whether it is behind a pooler."
     proxy_name = f"{type(connection).__module__}.{type(connection).__qualname__}"
     if (proxies := agent_proxies.templates_of(connection)) is None:
         return f"its connections are wrapped in {proxy_name}, which the worker can't copy."
-    is_kept = reuse == "always" or (session_class is TaskSession and not proxies)
+    is_kept = reuse is Reuse.ALWAYS or (session_class is TaskSession and not proxies)
     session_class(connection, request, proxies, opened_at, is_kept=is_kept).attach(connection)
     if is_kept:
         return ""

@@ -23,7 +23,7 @@ from django_pgqueue.core import clock
 from django_pgqueue.core.system import wait_until_ready
 from django_pgqueue.db.pipeline import error_of
 
-from . import leftover_generators
+from . import leftover_generators, server_cursors
 from .agent_proxies import ProxyTemplate
 from .connection_limit import POLL_SECONDS
 from .pooling_backends import has_own_pool
@@ -284,7 +284,7 @@ class PoolerSession(TaskSession):
     def lasting_state(self, connection: psycopg.Connection[Any]) -> str:
         if self.pgconn.transaction_status != TransactionStatus.IDLE:
             return "an open transaction"
-        if leftover_generators.has_held_cursor(connection):
+        if server_cursors.has_held_cursor(connection):
             return "an open server-side cursor"
         if connection.prepare_threshold is not None:  # The next connection would give its statements the same names.
             return "a prepare_threshold"

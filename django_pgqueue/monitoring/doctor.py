@@ -17,6 +17,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 
 from django_pgqueue import registry
 from django_pgqueue.core.backends import our_backends
+from django_pgqueue.core.conf import Reuse
 from django_pgqueue.core.formatting import format_duration
 from django_pgqueue.core.outcomes import ErrorRecord
 from django_pgqueue.core.serialization import check_call
@@ -335,7 +336,7 @@ def _pooler(alias: str) -> Problem:
         reuses = {backend.settings.reuse_connections for backend in our_backends() if backend.uses_database(alias)}
     mode = poolers.detect_mode(alias)
     if mode == "session":
-        if "always" in reuses:
+        if Reuse.ALWAYS in reuses:
             return Problem("pooler", Severity.WARNING, poolers.SESSION_MODE_WARNING, poolers.SESSION_MODE_HINT)
         remedy = (
             "Each job that runs a query logs in anew, and there is no automatic connection limit. Give workers a "
@@ -348,7 +349,7 @@ def _pooler(alias: str) -> Problem:
             "In transaction mode, workers receive no notifications, so jobs start up to POLL_SECONDS later, and what "
             "a task sets for its session reaches other clients."
         )
-        if mode == "transaction" and (advice := poolers.reuse_advice(True in reuses)):
+        if mode == "transaction" and (advice := poolers.reuse_advice(*reuses)):
             remedy += f" {advice}"
     detail = f"in {mode} mode" if mode else "whose mode could not be tested"
     text = f"This host connects to the database through a connection pooler {detail}."

@@ -23,7 +23,7 @@ def await_in_shared_loop(function: Callable[[], Awaitable[Any]], *, replaces_own
         earlier = connections.all(initialized_only=True)
         try:
             return await function()
-        finally:  # The test's context would carry them to the next job.
+        finally:  # The test's context would carry the connections that the task opened to the next job.
             for wrapper in connections.all(initialized_only=True):
                 if wrapper not in earlier:
                     del connections[wrapper.alias]

@@ -4,7 +4,7 @@ import json
 from dataclasses import asdict, dataclass, field, fields
 from typing import Any
 
-from django_pgqueue.core.conf import Notify, Reuse
+from django_pgqueue.core.conf import Notify
 from django_pgqueue.core.queues import Queues
 
 MAX_CONCURRENCY = 10_000
@@ -54,10 +54,11 @@ class WorkerConfig:
     max_time: float | None = None  # the worker then stops as it does on SIGTERM
     heartbeat: float | None = None  # lets tests renew and recover often, without the short timeouts of a short lease
     run_schedules: bool = True  # the option; if false, no worker enqueues ticks
-    # Also covers template libraries and middleware; see `core.web_modules`. Earlier supervisors don't allow for it.
+    # Also covers template libraries and middleware; see `core.web_modules`. The default is false because a supervisor
+    # that lacks this field doesn't allow for the time that these imports add to a child's start.
     imports_urls: bool = False
     overrun: float | None = None  # see `timeout_grace`
-    reuse_connections: Reuse = True  # the option, for the listener's advice; a child reads its own settings
+    reuse_connections: bool | str = True  # a value of `Reuse`, for the listener's advice; a child reads its settings
 
     def to_json(self) -> str:
         return json.dumps(asdict(self))

@@ -11,6 +11,7 @@ from asgiref.sync import sync_to_async
 from django.db import connection, connections, transaction
 
 from django_pgqueue import once
+from django_pgqueue.core.conf import Reuse
 from django_pgqueue.core.outcomes import Retried, Succeeded
 from django_pgqueue.db import capacity
 from django_pgqueue.exceptions import TaskCancelled
@@ -405,7 +406,7 @@ def test_write_in_a_session_the_task_made_read_only_is_a_task_error(make_slots):
 
 @pytest.mark.parametrize(("reuses", "value"), [(True, '""'), (False, None)])
 def test_custom_setting_is_null_again_only_without_reuse(make_slots, reuses, value):
-    slots = make_slots(1, reuses_connections=reuses)
+    slots = make_slots(1, reuse=Reuse(reuses))
     submit(slots, lambda: here("SELECT set_config('app.tenant', '7', true)"))
 
     job = submit(slots, lambda: sql(connection, "SELECT current_setting('app.tenant', true)")[0][0])

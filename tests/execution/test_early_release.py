@@ -10,6 +10,7 @@ from django.db.backends.signals import connection_created
 
 from django_pgqueue import once, task
 from django_pgqueue.compat import InvalidTask, task_started
+from django_pgqueue.core.conf import Reuse
 from django_pgqueue.core.outcomes import Succeeded
 from django_pgqueue.exceptions import TaskTimeout
 from django_pgqueue.execution import session_pool
@@ -40,7 +41,7 @@ def run(slots, action, chosen):
 @pytest.mark.system
 @pytest.mark.parametrize("reuses", [True, False])
 def test_more_tasks_wait_than_there_are_connections(make_slots, releasing, reuses):
-    slots, everyone = make_slots(12, max_connections=2, reuses_connections=reuses), asyncio.Barrier(12)
+    slots, everyone = make_slots(12, max_connections=2, reuse=Reuse(reuses)), asyncio.Barrier(12)
 
     async def work():
         await Mark.objects.aexists()

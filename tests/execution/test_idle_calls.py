@@ -6,6 +6,7 @@ from django.db import connection, connections
 from django.db.backends.postgresql.base import DatabaseWrapper
 from django.db.backends.signals import connection_created
 
+from django_pgqueue.core.conf import Reuse
 from django_pgqueue.execution import idle_calls, logins
 from tests.support.helpers import actor, here, pid_of, receiving, sql
 from tests.support.slots import ended, submit
@@ -102,6 +103,6 @@ def test_a_session_is_opened_with_a_token_that_changes(run_second_job, opened, m
 
 
 def test_no_session_is_opened_without_reuse(run_second_job, opened):
-    run_second_job(call, reuses_connections=False)
+    run_second_job(call, reuse=Reuse(False))
 
     assert opened == []

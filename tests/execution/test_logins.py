@@ -7,6 +7,7 @@ import pytest
 import wrapt
 from django.db import connection
 
+from django_pgqueue.core.conf import Reuse
 from django_pgqueue.execution import logins, session_pool
 from django_pgqueue.worker.slots.interruption import cancel_statements
 from tests.support.app.models import Mark
@@ -20,7 +21,7 @@ pytestmark = pytest.mark.django_db(transaction=True)
 def _pool(caplog):
     caplog.set_level(logging.INFO, "django_pgqueue")
     connection.ensure_connection()
-    session_pool.install(reuse="always")
+    session_pool.install(reuse=Reuse.ALWAYS)
     yield
     session_pool.uninstall()
 

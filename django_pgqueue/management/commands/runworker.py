@@ -309,7 +309,7 @@ def _worker_config(flags: dict[str, Any]) -> WorkerConfig:
         retention=options.retention_seconds,
         constant_delay=constant_seconds(options.backoff),
         notify=options.notify,
-        reuse_connections=options.reuse_connections,
+        reuse_connections=options.reuse_connections.value,
         run_schedules=options.run_schedules,
         foreign_backends=tuple(other.alias for other in backend.sibling_backends()),
         log_level=LOG_LEVELS.get(flags["verbosity"], logging.DEBUG),

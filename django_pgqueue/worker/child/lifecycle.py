@@ -118,7 +118,7 @@ class Child:
             on_deadline=lambda at: self._interrupter.wake(at),
             is_outdated=self._limits.is_outdated,
             max_connections=config.max_connections,
-            reuses_connections=options.reuse_connections,
+            reuse=options.reuse_connections,
             on_progress=wakeup.wake,
             captured_log_lines=options.capture_log_lines,
             signal_state=signal_state,

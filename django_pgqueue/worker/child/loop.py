@@ -169,7 +169,7 @@ class ControlLoop:
             return 0
         claims_until = self.claim_table.vital("claims_until") or inf
         if not self.may_claim_at <= now < claims_until or self.completion.reporter.is_backlogged:
-            self.claimer.postpone(now + RECHECK_SECONDS)
+            self.claimer.delay(now + RECHECK_SECONDS)
             return 0
         if self.outcomes.ready and self.claimer.will_scan:
             return 0  # write the outcomes first, which needs only one statement; the scan can wait

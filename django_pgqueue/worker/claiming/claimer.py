@@ -128,7 +128,7 @@ class Claimer:
                 if job.is_express:
                     self._express.expect()
 
-    def postpone(self, until: float) -> None:
+    def delay(self, until: float) -> None:
         """Do nothing before *until*."""
         self.next_at = max(self.next_at, until)
 

@@ -99,7 +99,7 @@ class Slots:
     on_deadline: Callable[[float], object] = lambda at: None
     is_outdated: Callable[[ClaimedJob, Task], bool] = lambda job, task: False
     max_connections: int | None = None
-    reuses_connections: Reuse = True
+    reuse: Reuse = Reuse.IF_RESET
     on_progress: Callable[[], object] = lambda: None
     captured_log_lines: int = 0
     signal_state: SignalState | None = None
@@ -131,7 +131,7 @@ class Slots:
         self.event_loop = EventLoop(self._router.prepare_loop, self._report_failure)
 
     def start(self) -> None:
-        session_pool.install(self.max_connections, reuse=self.reuses_connections, slots=self.count)
+        session_pool.install(self.max_connections, reuse=self.reuse, slots=self.count)
         self._installed.enter_context(self._router.installed())
         if not self.uses_main_thread:
             self._threads.pool.start(min(self.count, MIN_SHARED_THREADS))

@@ -88,5 +88,7 @@ def _close_for_next_attempt(wrapper: BaseDatabaseWrapper, opener: AttemptResourc
     del wrapper.ensure_connection
     wrapper.close()
     if wrapper.in_atomic_block:
-        wrapper.connect()  # This discards the block, but the caller may have been about to nest its own in it.
+        # This discards the block. Raise nevertheless: if the caller is entering atomic(), Django has already chosen a
+        # savepoint, so the caller's block would run without a transaction.
+        wrapper.connect()
         raise TransactionLeftOpen("An earlier job has left a block of transaction.atomic() open in this thread.")

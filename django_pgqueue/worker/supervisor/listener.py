@@ -19,6 +19,7 @@ from collections.abc import Callable
 import psycopg
 
 from django_pgqueue.core import clock
+from django_pgqueue.core.conf import Reuse
 from django_pgqueue.db import poolers
 from django_pgqueue.db.base import CANCEL_CHANNEL, CHANNEL, execute
 from django_pgqueue.db.connection import Session, WatchedConnection
@@ -190,10 +191,10 @@ class Listener(RestartingThread):
         if is_transaction_mode == self._is_transaction_mode:
             return
         self._is_transaction_mode = is_transaction_mode
-        reuse = self._config.reuse_connections
+        reuse = Reuse(self._config.reuse_connections)
         if is_transaction_mode and (advice := poolers.reuse_advice(reuse)):
             logger.info("%s", advice)
-        elif not is_transaction_mode and reuse == "always":
+        elif not is_transaction_mode and reuse is Reuse.ALWAYS:
             logger.warning("%s %s", poolers.SESSION_MODE_WARNING, poolers.SESSION_MODE_HINT)
 
     def _fall_back_to_polling(self) -> None:

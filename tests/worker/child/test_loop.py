@@ -130,7 +130,7 @@ def test_claimed_jobs_are_released_if_they_can_no_longer_start(make_driver, monk
         patch.setattr(driver.loop.transaction, "run", run_late)
         driver.run_until(lambda: row(job_id, "claim_version") == (1,))
     assert not driver.claims_in_flight
-    driver.claimer.postpone(float("inf"))
+    driver.claimer.delay(float("inf"))
 
     driver.run_until(lambda: row(job_id, "status", "attempts") == ("pending", 0))
 

@@ -208,7 +208,7 @@ def test_a_rolled_back_claim_is_repeated(idle):
 
 def test_no_event_shortens_the_backoff_after_every_job_was_refused(claimer, clock):
     claimer.refused()
-    claimer.postpone(clock.now + 100)
+    claimer.delay(clock.now + 100)
 
     claimer.wake(), claimer.request_scan(), claimer.expect_job(0.0), claimer.failed()
 
