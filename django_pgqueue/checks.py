@@ -39,7 +39,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.utils.connection import ConnectionDoesNotExist
 
 from .core.backends import ConfiguredBackend, our_backends
-from .core.conf import MAX_QUEUE_NAME_LENGTH, Options, ignored_keys, is_queue_name, problems, tenant_apps
+from .core.conf import MAX_QUEUE_NAME_LENGTH, Options, Reuse, ignored_keys, is_queue_name, problems, tenant_apps
 from .db.base import may_reach_standby
 from .execution import middleware
 from .execution.pooling_backends import warnings_without_reuse
@@ -277,5 +277,5 @@ def check_queries_are_not_cached(app_configs: Any = None, **kwargs: Any) -> Iter
 def check_sessions_are_not_pooled(app_configs: Any = None, **kwargs: Any) -> Iterable[CheckMessage]:
     ours = our_backends()
     with suppress(ImproperlyConfigured):  # E001 reports it
-        if any(backend.settings.reuse_connections is conf.Reuse.NEVER for backend in ours):
+        if any(backend.settings.reuse_connections is Reuse.NEVER for backend in ours):
             yield from warnings_without_reuse()

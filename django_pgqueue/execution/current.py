@@ -4,7 +4,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from . import thread_holds
 
@@ -71,10 +71,18 @@ NO_ATTEMPT = CurrentAttempt()
 current: ContextVar[CurrentAttempt] = ContextVar("django_pgqueue_current", default=NO_ATTEMPT)
 
 
+class ConnectionUse(NamedTuple):
+    """The *aliases* to which one run of a task has connected; see `idle_calls`."""
+
+    task_path: str | None
+    aliases: set[str]
+
+
 class AttemptResources(Protocol):
     """The owner of an attempt's threads, sessions and programs in a worker. `worker.slots.resources` implements it."""
 
     permits: list[Any]  # Those of `connection_limit`, granted or not.
+    connection_use: ConnectionUse | None  # Only if `idle_calls` needs it.
     stop_by: float  # The monotonic end of the grace period, or ``inf`` unless the child is stopping.
 
     @property

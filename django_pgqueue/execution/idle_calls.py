@@ -6,7 +6,7 @@ what a receiver of ``connection_created`` or a database backend would set. So a 
 ordinary way, and then uses idle sessions only if that setup has changed nothing that matters.
 
 If no session is idle, one is opened and left in the pool for the task. Where each job logs in, as behind a pooler, the
-call then costs no second login.
+call then costs no second login. A pooler's session is left only if the task's previous run has connected.
 
 Unlike a prepared statement, a function keeps its plan when the session is reset.
 """
@@ -22,6 +22,7 @@ from django_pgqueue.db.base import run_unwrapped
 from django_pgqueue.db.running import ALONE_SQL
 
 from . import session_pool
+from .current import ConnectionUse, current, current_resources
 from .pooling_backends import is_third_party
 from .sessions import PoolerSession, SessionRequest, session_of
 
@@ -40,6 +41,7 @@ ROLE_SQL = "SET LOCAL ROLE %(pgqueue_role)s;"
 
 _may_call: dict[tuple[str, str], bool] = {}  # By alias and call, once it is known.
 _may_log_in: dict[str, bool] = {}  # By alias.
+_used_aliases: dict[str | None, set[str]] = {}  # By task, in the run that ended last.
 
 
 def call_in_idle_session(wrapper: BaseDatabaseWrapper, call: str, values: Mapping[str, Any]) -> bool | None:
@@ -53,9 +55,10 @@ def call_in_idle_session(wrapper: BaseDatabaseWrapper, call: str, values: Mappin
     sql = f"SELECT WHERE {call}"
     if role := _assumed_role(wrapper):
         sql, values = ROLE_SQL + sql, {**values, "pgqueue_role": role}
+    is_needed = wrapper.alias in _used_aliases.get(current.get().task_path, ())
     try:
         count = session_pool.run_in_idle_session(
-            wrapper, ALONE_SQL + sql, values, may_log_in=_may_log_in[wrapper.alias]
+            wrapper, ALONE_SQL + sql, values, may_log_in=_may_log_in[wrapper.alias], is_needed=is_needed
         )
     except psycopg.OperationalError:  # A lock or a failed connection, which says nothing about the next job.
         return None
@@ -67,6 +70,16 @@ def call_in_idle_session(wrapper: BaseDatabaseWrapper, call: str, values: Mappin
         _may_call[wrapper.alias, call] = False
         return None
     return None if count is None else count > 0
+
+
+def watch_connections() -> None:
+    """Record to which aliases the current attempt connects from now on. Its end calls `remember`."""
+    if (resources := current_resources.get()) is not None:
+        resources.connection_use = ConnectionUse(current.get().task_path, set())
+
+
+def remember(use: ConnectionUse) -> None:
+    _used_aliases[use.task_path] = use.aliases
 
 
 def examine_setup(wrapper: BaseDatabaseWrapper, call: str) -> None:

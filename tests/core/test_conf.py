@@ -10,7 +10,7 @@ from django.core.management import CommandError, call_command
 
 from django_pgqueue.compat import task_backends
 from django_pgqueue.core.backoff import default_delay
-from django_pgqueue.core.conf import Options, problems, shared_notify_mode
+from django_pgqueue.core.conf import Options, Reuse, problems, shared_notify_mode
 from django_pgqueue.models import Job
 from tests.support.app.tasks import nothing
 from tests.support.helpers import backend, name_of
@@ -186,8 +186,8 @@ def test_all_errors_are_reported_together(settings):
         ("RETENTION_SECONDS", "1w", 604_800),
         ("RETENTION_SECONDS", "None", None),
         ("NOTIFY", "NEVER", "never"),
-        ("REUSE_CONNECTIONS", "False", False),
-        ("REUSE_CONNECTIONS", " Always", "always"),
+        ("REUSE_CONNECTIONS", "False", Reuse.NEVER),
+        ("REUSE_CONNECTIONS", " Always", Reuse.ALWAYS),
         ("MAX_JSON_BYTES", "4M", 4 * 1024 * 1024),
         ("MIDDLEWARE", ["shop.Tenant"], ("shop.Tenant",)),
         ("CAPTURE_LOG_LINES", "50", 50),

@@ -7,7 +7,8 @@ from django.db.backends.postgresql.base import DatabaseWrapper
 from django.db.backends.signals import connection_created
 
 from django_pgqueue.core.conf import Reuse
-from django_pgqueue.execution import idle_calls, logins
+from django_pgqueue.execution import idle_calls, logins, session_pool
+from django_pgqueue.execution.current import current
 from tests.support.helpers import actor, here, pid_of, receiving, sql
 from tests.support.slots import ended, submit
 
@@ -29,15 +30,18 @@ def opened(monkeypatch):
     monkeypatch.setattr(psycopg, "connect", connect)
     monkeypatch.setattr(logins, "is_pooled", lambda connection: True)
     monkeypatch.setattr(idle_calls, "_may_call", {})
+    monkeypatch.setattr(idle_calls, "_used_aliases", {})
     return found
+
+
+def examine():
+    idle_calls.watch_connections()
+    connection.ensure_connection()
+    idle_calls.examine_setup(connections["default"], CALL)
 
 
 @pytest.fixture
 def run_second_job(make_slots, opened):
-    def examine():
-        connection.ensure_connection()
-        idle_calls.examine_setup(connections["default"], CALL)
-
     def run(task, **options):
         slots = make_slots(1, max_connections=1, **options)
         for each in (examine, task):
@@ -106,3 +110,37 @@ def test_no_session_is_opened_without_reuse(run_second_job, opened):
     run_second_job(call, reuse=Reuse(False))
 
     assert opened == []
+
+
+@pytest.mark.parametrize(("reuse", "is_pooled"), [(True, True), ("always", True), (True, False)])
+def test_a_poolers_session_is_left_only_to_a_task_that_used_one(make_slots, opened, monkeypatch, reuse, is_pooled):
+    def is_left_for(task_path, *, queries):
+        def task():
+            current.get().task_path = task_path
+            call()
+            idle_calls.watch_connections()
+            idle.extend(session_pool._idle_sessions)
+            if queries:
+                connection.ensure_connection()
+
+        idle = []
+        assert ended(submit(slots, task)).error is None
+        return bool(idle)
+
+    monkeypatch.setattr(logins, "is_pooled", lambda connection: is_pooled)
+    slots = make_slots(1, reuse=Reuse(reuse))
+    ended(submit(slots, examine))
+    runs = [("orm", True), ("api", False), ("orm", True), ("api", False), ("orm", False), ("orm", False)]
+
+    left = [is_left_for(path, queries=queries) for path, queries in runs]
+
+    assert left == ([False, False, True, False, True, False] if reuse is True and is_pooled else [True] * 6)
+
+
+def test_an_idle_session_is_not_used_if_a_receiver_sets_the_role(run_second_job):
+    results = []
+
+    with receiving(connection_created, lambda connection, **kwargs: sql(connection, "SET ROLE pg_monitor")):
+        run_second_job(lambda: results.append(call()))
+
+    assert results == [None]

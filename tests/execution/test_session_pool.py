@@ -369,6 +369,27 @@ def test_varying_options_leave_only_the_newest_sessions_of_their_alias(monkeypat
     assert caplog.text.count("'default' anew, because its connection parameters vary") == 1
 
 
+@pytest.mark.parametrize(("aliases", "sessions"), [(8, 8), (12, 24)])
+def test_sessions_stay_idle_for_a_few_aliases_only(aliases, sessions):
+    def on(alias):
+        def job():
+            wrapper = connections["default"].copy(alias)
+            wrapper.settings_dict["OPTIONS"]["application_name"] = alias
+            [(process_id,)] = sql(wrapper, "SELECT pg_backend_pid()")
+            session_pool.release(wrapper)
+            return process_id
+
+        return job
+
+    connection.ensure_connection()
+
+    used = run_jobs_of_a_slot(*[on(f"tenant{number}") for number in range(aliases)] * 2)
+
+    assert len(set(used)) == sessions
+    still_open = "SELECT pid FROM pg_stat_activity WHERE pid = ANY(%s)"
+    wait_until(lambda: {pid for (pid,) in sql(connection, still_open, [used])} == set(used[-8:]), "the others to end")
+
+
 def test_sessions_that_a_job_has_used_together_are_all_reused():
     everyone = threading.Barrier(5, timeout=60)
 

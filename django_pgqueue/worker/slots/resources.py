@@ -24,10 +24,10 @@ from weakref import WeakSet
 
 from django_pgqueue.core import clock
 from django_pgqueue.exceptions import Interruption
-from django_pgqueue.execution import session_pool, startup, thread_holds
+from django_pgqueue.execution import idle_calls, session_pool, startup, thread_holds
 from django_pgqueue.execution.connection_limit import Permit
 from django_pgqueue.execution.connections import check_no_open_transactions, reset_connections
-from django_pgqueue.execution.current import is_recording_effect
+from django_pgqueue.execution.current import ConnectionUse, is_recording_effect
 
 from .interruption import CancellableCall, InterruptibleCall
 from .stopping.calls import WorkerCall
@@ -57,6 +57,7 @@ class AttemptResources:
     task_call: InterruptibleCall | CancellableCall | None = None
     sync_calls: SyncCalls | None = None  # Where ``sync_to_async()`` runs.
     stop: AttemptStop | None = None  # From the first interruption until the attempt ends.
+    connection_use: ConnectionUse | None = None
     has_leftovers = False
     stop_by = inf  # The monotonic end of the grace period, once the child is stopping.
     _leftover_calls: LeftoverCalls | None = None
@@ -225,6 +226,8 @@ class AttemptResources:
         """Give up everything. This needs the attempt's thread if it has one, and any thread if `stop` must wait."""
         if has_thread:  # First, because a call may be waiting for a lock that one of these sessions holds.
             reset_connections(reuse=is_thread_clean)
+        if self.connection_use is not None:
+            idle_calls.remember(self.connection_use)
         if self.stop is not None:
             self.stop.wait()
             self.stop = None
