@@ -91,7 +91,7 @@ WITH latest AS MATERIALIZED ({attempts}), recent AS (
 )
 SELECT task_path, error_class, count(*), {is_truncated},
        count(*) FILTER (WHERE is_last AND status = 'failed'),
-       min(ended_at), min(fingerprint), min(fingerprint) = max(fingerprint),
+       min(ended_at), array_agg(DISTINCT fingerprint),
        (SELECT backend FROM django_pgqueue_job WHERE id = max(failure.job_id))
   FROM failure
  WHERE task_path IS NOT NULL
@@ -323,14 +323,13 @@ class FailingTask(NamedTuple):
     is_truncated: bool
     dead_letters: int
     since: datetime
-    fingerprint: str
-    has_one_fingerprint: bool
+    fingerprints: list[str]
     backend: str
 
     @property
     def http_status(self) -> str:
         """The status that is part of the error's fingerprint, or ""."""
-        return "".join(re.findall(r"-(\d{3})$", self.fingerprint))
+        return "".join(re.findall(r"-(\d{3})$", self.fingerprints[0]))
 
 
 def failing_tasks(connection: Connection, within: float) -> list[FailingTask]:

@@ -77,7 +77,13 @@ def check_queues(backend: PgQueueBackend, named: Iterable[str]) -> None:
     """Raise ``CommandError`` if *named* has a queue that is not in QUEUES. An empty QUEUES allows any name."""
     unknown = sorted(set(named) - backend.queues) if backend.queues else []
     if unknown:
+        hint = pattern_hint(unknown[0]) or did_you_mean(unknown[0], backend.queues)
         raise CommandError(
-            f"Unknown queue {', '.join(map(repr, unknown))}.{did_you_mean(unknown[0], backend.queues)} "
+            f"Unknown queue {', '.join(map(repr, unknown))}.{hint} "
             f"TASKS[{backend.alias!r}]['QUEUES'] contains: {', '.join(sorted(backend.queues))}."
         )
+
+
+def pattern_hint(queue_name: str) -> str:
+    """Return a sentence to append to a message if *queue_name* looks like a pattern, and otherwise ""."""
+    return " Patterns aren't supported, so name each queue." if {*"*?["} & {*queue_name} else ""

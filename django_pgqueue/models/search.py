@@ -181,11 +181,17 @@ def group_search(job: Any, call: Call) -> str:
 
 
 def with_last_error(jobs: models.QuerySet, column: str, value: str) -> models.QuerySet:
-    """Filter *jobs* to those whose last failed attempt has *value* as its ``error_class`` or ``fingerprint``."""
+    """
+    Filter *jobs* to those whose last failed attempt has *value* as its ``error_class`` or ``fingerprint``.
+
+    Commas separate several fingerprints.
+    """
     last = JobAttempt.objects.filter(job=models.OuterRef("pk")).order_by("-claim_version").values(column)[:1]
     without_attempts = UNKNOWN_FINGERPRINT if column == "fingerprint" else None
     found = Coalesce(OwnRowSubquery(last), models.Value(without_attempts), output_field=models.TextField())
-    is_short_name = column == "error_class" and "." not in value
+    if column == "fingerprint":
+        return jobs.filter(Q(*(Exact(found, each) for each in value.split(",")), _connector=Q.OR))
+    is_short_name = "." not in value
     return jobs.filter(EndsWith(found, f".{value}") if is_short_name else Exact(found, value))
 
 

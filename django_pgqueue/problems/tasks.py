@@ -13,6 +13,7 @@ from django_pgqueue.core.task_options import effective_timeout
 from django_pgqueue.core.text import manage_command
 from django_pgqueue.db.health import COUNT_LIMIT, FailingTask, JobOfUnknownTask, LongJob
 from django_pgqueue.db.paused_tasks import PausedTask
+from django_pgqueue.models.task_paths import task_paths
 
 from .problem import Link, Problem, Severity, format_timestamp, jobs_page, names, quoted, with_command
 
@@ -31,7 +32,7 @@ def failing_tasks(tasks: Sequence[FailingTask]) -> Iterator[Problem]:
             "error": registry.name_of(task.error_class) + (task.http_status and f" ({task.http_status})"),
         }
         if task.dead_letters:
-            cause = {"fingerprint": task.fingerprint} if task.has_one_fingerprint else {"error": task.error_class}
+            cause = _filter_for_cause(task, tasks)
             filters = {"status": "failed", "task": task.task_path, **cause}  # the command changes what the link lists
             remedy: str = with_command(
                 gettext("Read the traceback, fix the cause, and requeue the jobs: %(command)s"),
@@ -41,6 +42,15 @@ def failing_tasks(tasks: Sequence[FailingTask]) -> Iterator[Problem]:
             filters = {"status": "retrying", "task": task.task_path}
             remedy = gettext("The jobs will be retried automatically. Read the traceback and fix the cause.")
         yield Problem("failing_task", Severity.ERROR, text, remedy, jobs_page(**filters))
+
+
+def _filter_for_cause(task: FailingTask, tasks: Sequence[FailingTask]) -> dict[str, str]:
+    """Return the shortest filter that selects the failures of *task*, but not those with another HTTP status."""
+    has_statuses = any(each.http_status for each in tasks if each.error_class == task.error_class)
+    # An interruption at shutdown has an empty fingerprint.
+    if all(task.fingerprints) and (has_statuses or len(task.fingerprints) == 1):
+        return {"fingerprint": ",".join(task.fingerprints)}
+    return {"error": task.error_class}
 
 
 def _format_time(timestamp: datetime) -> str:
@@ -83,12 +93,15 @@ def unknown_task(job: JobOfUnknownTask, backend: str) -> Problem:
         "queue": quoted(job.queue_name),
         "reason": job.reason.rstrip("."),
     }
+    # --task also selects a Celery task of that name, which may be the one that workers know.
+    has_namesake = any(path in task_paths() for path in registry.paths_named(job.task_path)[1:])
+    filters = {"task": job.task_path, **({"search": "UnknownTask"} if has_namesake else {})}
     remedy = with_command(
         gettext(
             "Fix the error and restart the workers; the jobs then run within ten minutes. If the task was removed "
             "permanently, cancel its remaining jobs: %(command)s"
         ),
-        manage_command("pgqueue cancel", task=job.task_path, backend=backend),
+        manage_command("pgqueue cancel", backend=backend, **filters),
     )
     return Problem("unknown_task", Severity.ERROR, text, remedy, jobs_page(task=job.task_path))
 

@@ -14,7 +14,7 @@ from django.db import connection
 from django_pgqueue.contrib.celery.checks import TESTED_VERSIONS, check_settings
 from django_pgqueue.monitoring.doctor import examine
 from tests.support.documents import ROOT
-from tests.support.helpers import here
+from tests.support.helpers import enqueue, here
 from tests.support.roles import worker_role as worker_role
 
 from .helpers import TASKS, job_of
@@ -35,6 +35,7 @@ def test_a_working_project_has_no_messages():
         ({"broker_transport_options": {"worker_signals": ["worker_ready"]}}, "E001", "celeryd_after_setup"),
         ({"beat_scheduler": "redbeat.RedBeatScheduler"}, "W009", "RedBeatScheduler"),
         ({"result_backend": "rpc://"}, "E002", "needs a message broker"),
+        ({"result_backend": "pgqueue://"}, "E002", "only a broker"),
         ({"task_protocol": 1}, "E003", "task_protocol"),
         ({"accept_content": ["json", "pickle"]}, "W002", "can run code"),
         ({"accept_content": ["application/x-python-serialize"]}, "W002", "can run code"),
@@ -267,3 +268,34 @@ def test_the_grant_is_checked_only_where_it_applies(settings, monkeypatch, djang
 
     with django_assert_num_queries(0):
         assert check_grant(databases) == []
+
+
+def doctors_findings(code):
+    return [problem.text for problem in examine("default") if problem.kind == f"django_pgqueue_celery.{code}"]
+
+
+@pytest.mark.django_db
+@pytest.mark.parametrize("setting", ["BROKER_TRANSPORT_OPTIONS", "CELERY_BROKER_TRANSPORT_OPTIONS"])
+def test_doctor_names_the_options_that_the_app_has_overwritten(app, settings, setting):
+    options = {"schedules": False, "transactional": True, "worker_signals": [], "visibility_timeout": 5}
+    setattr(settings, setting, options)
+    app.conf.broker_transport_options = {"visibility_timeout": 9}
+
+    [text] = doctors_findings("W014")
+    app.conf.broker_transport_options = {"schedules": False}
+
+    assert setting in text and text.endswith(": schedules.")
+    assert doctors_findings("W014") == []
+
+
+@pytest.mark.django_db
+def test_doctor_finds_priorities_that_only_calls_have(app):
+    app.send_task("encode", priority=0)
+    enqueue(priority=5)
+    assert not doctors_findings("W005")
+
+    app.send_task("encode", priority=9)
+    assert doctors_findings("W005")
+
+    app.conf.broker_transport_options = {"reverse_priority": False}
+    assert not doctors_findings("W005")

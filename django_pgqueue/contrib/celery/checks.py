@@ -13,7 +13,7 @@ from django.db import router
 from django_pgqueue.models import Job
 
 from . import beat
-from .conf import Options, get_app, get_options, is_broker
+from .conf import SCHEME, Options, get_app, get_options, is_broker
 from .models import Revocation
 
 PREFIX = "django_pgqueue_celery"
@@ -70,6 +70,13 @@ def _unsupported(app: Celery) -> Iterator[CheckMessage]:
         yield Error(
             "Celery's rpc:// result backend needs a message broker.",
             hint="Install django-celery-results, and set result_backend to 'django-db'.",
+            id=f"{PREFIX}.E002",
+        )
+    if str(app.conf.result_backend).startswith(SCHEME):
+        yield Error(
+            "Celery's result_backend is pgqueue://, which is only a broker.",
+            hint="Don't derive it from the broker's URL. Keep its previous value, or install django-celery-results "
+            "and set it to 'django-db'.",
             id=f"{PREFIX}.E002",
         )
     if app.conf.task_protocol != 2:

@@ -3,7 +3,7 @@
 import os
 import threading
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, fields
+from dataclasses import asdict, dataclass, fields
 from functools import cache
 from typing import Any
 
@@ -128,6 +128,23 @@ def ignored_broker_setting(app: Celery) -> tuple[str, str] | None:
         else "Set broker_url where that app reads its configuration, and remove broker_write_url. Without "
         "namespace='CELERY', the setting is BROKER_URL. If this is the wrong app, set PGQUEUE_CELERY_APP.",
     )
+
+
+def ignored_options(app: Celery) -> tuple[str, str] | None:
+    """Return a problem and its remedy if Django's settings have `Options` that are not in effect in *app*."""
+    effective = asdict(Options()) | dict(app.conf.broker_transport_options or {})
+    # The setting's prefix depends on the app's namespace.
+    for setting in (name for name in dir(settings) if name.endswith("BROKER_TRANSPORT_OPTIONS")):
+        given = getattr(settings, setting)
+        names = [field.name for field in fields(Options) if isinstance(given, Mapping) and field.name in given]
+        if ignored := [name for name in names if (given[name] or None) != (effective[name] or None)]:
+            return (
+                f"These keys of the setting {setting} are not in effect in the Celery app {app.main!r}: "
+                f"{', '.join(ignored)}.",
+                "If celery.py assigns broker_transport_options, add them there. Otherwise check the namespace in "
+                "config_from_object().",
+            )
+    return None
 
 
 def skips_checks() -> bool:

@@ -16,17 +16,22 @@ from django.db import DEFAULT_DB_ALIAS, DatabaseError, connections
 from kombu import serialization
 from kombu.utils.imports import symbol_by_name
 
+from django_pgqueue.models import Job
+
 from . import beat
+from .adapter import PREFIX as TASK_PREFIX
 from .adapter import sending_class
 from .beat_import import import_periodic_tasks
 from .checks import PICKLE, PREFIX, check_settings, missing_queues, scheduler, untranslatable
-from .conf import STARTUP_SIGNALS, Options, get_options, ignored_broker_setting, is_broker, loaded_app
+from .conf import STARTUP_SIGNALS, Options, get_options, ignored_broker_setting, ignored_options, is_broker, loaded_app
 from .lifecycle import is_foreign
 from .models import Revocation
 from .results import PROGRESS_HINT, database_of
 from .transactions import choice_of
 
 MAX_NAMES = 10
+SAMPLED_JOBS = 10_000
+PROBE_HINT = "For a liveness probe, use runworker --health-file or --health-port."
 
 # The settings that have no effect, and what to use instead.
 IGNORED_SETTINGS = {
@@ -64,7 +69,7 @@ SELECT privilege FROM unnest(ARRAY['SELECT', 'INSERT', 'DELETE']) AS privilege
 
 
 @register("pgqueue_doctor", deploy=True)
-def list_differences(**kwargs: Any) -> list[CheckMessage]:
+def list_differences(databases: Sequence[str] | None = None, **kwargs: Any) -> list[CheckMessage]:
     if not apps.is_installed("django_pgqueue.contrib.celery"):
         return []
     reported = check_settings()  # before the tasks are imported, as when that check ran
@@ -75,7 +80,7 @@ def list_differences(**kwargs: Any) -> list[CheckMessage]:
     tasks = {name: task for name, task in sorted(app.tasks.items()) if not name.startswith("celery.")}
     found = [*_broker(app, options), *_settings(app), *_tasks(tasks), *_unable_tasks(app, tasks, options)]
     found += [*_locks(app, tasks), *_progress(app, tasks), *_signals(options), *_bootsteps(app), *_commands()]
-    found += [*_serializers(app, tasks), *_payloads(app, options)]
+    found += [*_serializers(app, tasks), *_payloads(app, options), *_priorities(app, options, databases or ())]
     if is_broker(app) and options.schedules:
         found += _schedules(app, options)
     return [message for message in found if message not in reported]
@@ -108,16 +113,35 @@ def _broker(app: Celery, options: Options) -> Iterator[CheckMessage]:
             "empty. If this is the wrong app, set PGQUEUE_CELERY_APP.",
             id=f"{PREFIX}.I001",
         )
+    elif ignored := ignored_options(app):
+        yield Warning(*ignored, id=f"{PREFIX}.W014")
     if app.conf.task_always_eager:
         yield Info("task_always_eager is set, so Celery tasks run at once and create no jobs.", id=f"{PREFIX}.I002")
-    is_for_redis = {"priority_steps", "queue_order_strategy"} & set(app.conf.broker_transport_options or ())
-    has_priorities = is_for_redis or any(task.priority for task in app.tasks.values())
-    if has_priorities and "reverse_priority" not in (app.conf.broker_transport_options or ()):
+
+
+def _priorities(app: Celery, options: Options, databases: Sequence[str]) -> Iterator[CheckMessage]:
+    given = set(app.conf.broker_transport_options or ())
+    is_declared = {"priority_steps", "queue_order_strategy"} & given or any(
+        task.priority for task in app.tasks.values()
+    )
+    alias = options.task_backend.database
+    if "reverse_priority" not in given and (is_declared or (alias in databases and _has_stored_priorities(alias))):
         yield Warning(
             "Celery tasks with a higher priority run first, as on RabbitMQ. On Redis, 0 runs first.",
             hint="Set broker_transport_options['reverse_priority'] to True if you come from Redis, otherwise to False.",
             id=f"{PREFIX}.W005",
         )
+
+
+def _has_stored_priorities(alias: str) -> bool:
+    """Only the jobs show a priority that a call or a router has set."""
+    newest = Job.objects.using(alias).order_by("-pk")[:SAMPLED_JOBS]
+    try:
+        return any(
+            priority and path.startswith(TASK_PREFIX) for path, priority in newest.values_list("task_path", "priority")
+        )
+    except DatabaseError:  # The table may not exist yet.
+        return False
 
 
 def _payloads(app: Celery, options: Options) -> Iterator[CheckMessage]:
@@ -221,7 +245,7 @@ def _signals(options: Options) -> Iterator[CheckMessage]:
         modules = {getattr(each, "__module__", None) or repr(each) for each in receivers if is_foreign(each)}
         if not modules or name in options.worker_signals or (name == "beat_init" and not options.schedules):
             continue
-        hint = "To initialize a worker process, use worker_process_init. For a probe, use `manage.py pgqueue_health`."
+        hint = f"To initialize a worker process, use worker_process_init. {PROBE_HINT}"
         if name in STARTUP_SIGNALS:
             hint = f"If they can run in each process, add {name!r} to broker_transport_options['worker_signals']."
         text = f"Celery's signal {name} is never sent, but it has receivers in {_listed(sorted(modules))}."
@@ -246,7 +270,7 @@ def _bootsteps(app: Celery) -> Iterator[CheckMessage]:
     if names := sorted(step.__name__ for step in (*started, *map(symbol_by_name, app.steps["consumer"]))):
         yield Warning(
             f"These Celery bootsteps are never started: {_listed(names)}.",
-            hint="Use worker_process_init. For a liveness probe, use `manage.py pgqueue_health`.",
+            hint=f"Use worker_process_init. {PROBE_HINT}",
             id=f"{PREFIX}.W007",
         )
 

@@ -30,7 +30,7 @@ from django_pgqueue.worker.supervisor.supervisor import Supervisor
 from django_pgqueue.worker.system import unix
 
 from .. import reloader
-from ..arguments import add_option, check_queues, get_backend, parsed_by, served_queue_names
+from ..arguments import add_option, check_queues, get_backend, parsed_by, pattern_hint, served_queue_names
 
 logger = logging.getLogger("django_pgqueue")
 
@@ -229,6 +229,7 @@ class Command(BaseCommand):
         health_file = _prepare_health_file(options["health_file"]) if options.get("health_file") else None
         configure_logging(config.log_level)
         _warn_about_memory_limit(config.max_memory)
+        _warn_about_patterns(config)
         connections.close_all()  # opened by the system checks; the worker uses its own
         disable_django_pools()
         with self._signals.watched():
@@ -259,6 +260,14 @@ def _warn_about_memory_limit(megabytes: int | None) -> None:
             megabytes,
             total,
         )
+
+
+def _warn_about_patterns(config: WorkerConfig) -> None:
+    declared = get_backend(config.backend).queues
+    for flag, names in (("--queue", config.queues.named), ("--exclude-queue", config.queues.excluded)):
+        for name in names:
+            if name not in declared and (hint := pattern_hint(name)):
+                logger.warning("%s matches only a queue that is called %r.%s", flag, name, hint)
 
 
 def _run_in_this_process(config: WorkerConfig) -> None:

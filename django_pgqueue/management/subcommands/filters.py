@@ -24,7 +24,7 @@ from django_pgqueue.models.slices import has_id
 from django_pgqueue.models.statuses import STATES, in_any, index_ranges
 from django_pgqueue.models.task_paths import resolve_task_name, task_hint, task_paths
 
-from ..arguments import as_list, parsed_by
+from ..arguments import as_list, parsed_by, pattern_hint
 from .base import Invocation
 
 EXPIRED = "expired"
@@ -120,7 +120,8 @@ def _note_unknown_queues(command: Invocation, names: list[str]) -> None:
     known = backend.queues | {each.queue_name for each in scan_queues(connections[backend.database])}
     for name in undeclared:
         if name not in known and not command.jobs.filter(queue_name=name).exists():
-            command.note(f"Unknown queue {name!r}.{did_you_mean(name, known | _recent(command, 'queue_name'))}")
+            hint = pattern_hint(name) or did_you_mean(name, known | _recent(command, "queue_name"))
+            command.note(f"Unknown queue {name!r}.{hint}")
 
 
 def _task_paths(command: Invocation, value: str) -> list[str]:

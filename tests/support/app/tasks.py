@@ -186,3 +186,8 @@ def send_one_receipt(order_id, text=""):
 @task(job_key="page:{page_id}", if_exists="debounce", delay=30, max_delay=300)
 def update_search(page_id, text):
     return text
+
+
+@task
+def describe_value(value):
+    return f"{type(value).__name__} {value!r}"

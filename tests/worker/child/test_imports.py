@@ -399,3 +399,17 @@ def test_gevents_patches_get_a_warning_with_several_slots(monkeypatch, caplog, s
     log_advice(worker_config(concurrency=slots))
 
     assert ("gevent has patched" in caplog.text) == (is_patched and slots > 1)
+
+
+def test_a_pattern_as_a_queue_gets_a_warning(site):
+    worker = site.start("--burst --queue ma* --exclude-queue sl?w --queue default")
+    assert worker.wait() == 1 and "Patterns aren't supported" in worker.log
+
+    site.append("settings", "TASKS['default']['QUEUES'] = []")
+    worker = site.start("--burst --queue ma* --exclude-queue sl?w --queue default")
+
+    assert worker.wait() == 0
+    assert re.findall(r"(\S+) matches only a queue that is called (\S+)\. Patterns", worker.log) == [
+        ("--queue", "'ma*'"),
+        ("--exclude-queue", "'sl?w'"),
+    ]

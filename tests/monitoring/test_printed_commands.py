@@ -1,0 +1,155 @@
+"""Each command that a problem prints is accepted, and changes only that problem's jobs."""
+
+import ast
+import shlex
+from io import StringIO
+from types import SimpleNamespace
+
+import pytest
+from django.core.management import call_command, load_command_class
+from django.db import connection
+
+from django_pgqueue import registry
+from django_pgqueue.compat import task_backends
+from django_pgqueue.db import health, paused_queues, paused_tasks
+from django_pgqueue.db.limits.blocked_jobs import StalledGroup
+from django_pgqueue.models import Job
+from django_pgqueue.monitoring import doctor
+from django_pgqueue.problems import blocked_jobs, jobs, tasks, workers
+from django_pgqueue.problems.scope import Scope
+from tests.support.admin_pages import make_attempt, make_job
+from tests.support.app.tasks import add
+from tests.support.documents import ROOT
+from tests.support.monitoring import problems, register_fake_worker
+from tests.support.rows import HOUR, ago, from_now
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+ODD_NAME = "-it's a, b"
+
+
+def dead_letter(fingerprint, error_class="api.HTTPError"):
+    job = make_job("failed", finished_at=ago(1), args=[1, 2])
+    make_attempt(job, fingerprint=fingerprint, error_class=error_class, ended_at=ago(1))
+    return job.pk
+
+
+def running_for_hours():
+    register_fake_worker("w")
+    return make_job("running", claimed_by="w:1:1", claimed_at=ago(9 * HOUR), lease_until=from_now(60), args=[1, 2]).pk
+
+
+# Each case has the name of the function that prints the command. It yields problems, and the jobs that they concern.
+
+
+def failing_tasks():
+    causes = {
+        "HTTPError (503).": {dead_letter("a-503"), dead_letter("b-503")},
+        "HTTPError (404).": {dead_letter("a-404")},
+        "HTTPError.": {dead_letter("a"), dead_letter("b")},
+        "KeyError.": {dead_letter("c", "builtins.KeyError"), dead_letter("d", "builtins.KeyError")},
+        "Interrupted.": {dead_letter("", "django_pgqueue.exceptions.Interrupted")},
+    }
+    found = {problem.text.rpartition(": ")[2]: problem for problem in problems("failing_task")}
+    return [(found[cause], ids) for cause, ids in causes.items()]
+
+
+def unknown_task():
+    make_job(task_path="celery:old.task")
+    for path in ("old.task", ODD_NAME):
+        job = make_job(task_path=path, last_error="UnknownTask: gone", available_at=from_now(60))
+        yield tasks.unknown_task(health.JobOfUnknownTask(job.pk, "default", path, "gone"), "default"), {job.pk}
+
+
+def long_jobs():
+    running_for_hours()
+    yield *problems("long_job"), set()
+
+
+def busy_workers():
+    for _ in range(4):
+        running_for_hours()
+    yield *problems("busy_worker"), set()
+
+
+def late_queues():
+    register_fake_worker()
+    make_job(available_at=ago(HOUR))
+    yield *problems("late_queue"), set()
+
+
+def paused_task():
+    paused_tasks.pause(connection, add.module_path, ODD_NAME)
+    yield *problems("paused_task"), set()
+    assert not problems("paused_task")
+
+
+def paused_queue():
+    paused_queues.pause(connection, "default", ODD_NAME, ODD_NAME)
+    yield *problems("paused_queue"), set()
+    assert not problems("paused_queue")
+
+
+def stuck_dependents():
+    yield *blocked_jobs.stuck_dependents([make_job().pk], "default"), set()
+
+
+def _remedy():
+    group = StalledGroup(**dict.fromkeys(StalledGroup._fields))._replace(name="order:7", queue_name="default")
+    yield *blocked_jobs.stalled_groups([group]), set()
+    for status in ("failed", "running"):
+        holder = make_job(status).pk
+        yield *blocked_jobs.stalled_groups([group._replace(holder_id=holder, holder_status=status)]), {holder}
+
+
+def failing_schedule():
+    yield jobs.failing_schedule(SimpleNamespace(name="nightly", problem="", late=HOUR, backend="default")), set()
+
+
+def first_steps():
+    yield workers.first_steps(), set()
+
+
+def _runworker_command():
+    yield workers.no_workers(Scope.for_backend(task_backends["default"])), set()
+    register_fake_worker(named=["default"])
+    make_job(queue_name="email", available_at=ago(HOUR))
+    yield problems("unserved_queue")[-1], set()
+
+
+def _incompatible_jobs():
+    job = make_job(args=[1, 2, 3])
+    yield *doctor.examine_tasks("default"), {job.pk}
+
+
+def functions_that_print_commands():
+    paths = [path for folder in ("problems", "monitoring") for path in (ROOT / "django_pgqueue" / folder).glob("*.py")]
+    return sorted(
+        node.name
+        for path in paths
+        for node in ast.walk(ast.parse(path.read_text()))
+        if isinstance(node, ast.FunctionDef) and "manage_command(" in ast.unparse(node)
+    )
+
+
+def run(remedy):
+    command = getattr(remedy, "command", None) or remedy[remedy.index("manage.py") :]
+    _, name, *words = shlex.split(command)
+    if name == "runworker":
+        load_command_class("django_pgqueue", name).create_parser("manage.py", name).parse_args(words)
+    else:
+        call_command(name, *words, stdout=StringIO())
+
+
+@pytest.mark.parametrize("name", functions_that_print_commands())
+def test_a_printed_command_is_accepted_and_changes_only_its_jobs(name, monkeypatch):
+    monkeypatch.setattr(Job, "stack", lambda job: "")
+    monkeypatch.setattr(registry, "paths_named", lambda name: [name, f"celery:{name}"])
+    monkeypatch.setattr(tasks, "task_paths", lambda: {"celery:old.task"})
+    for status in ("pending", "running", "failed"):
+        make_job(status, args=[1, 2])
+
+    for problem, ids in globals()[name]():
+        before = set(Job.objects.values_list("pk", "status"))
+        run(problem.remedy)
+        assert {pk for pk, _ in before - set(Job.objects.values_list("pk", "status"))} == ids, problem
