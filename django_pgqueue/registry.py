@@ -18,6 +18,7 @@ A path of the form ``prefix:name`` imports nothing. It belongs to the app whose 
 import ast
 import logging
 import sys
+import traceback
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import datetime
@@ -243,6 +244,13 @@ def prepare_sources() -> None:
             if _is_interruption(error):
                 raise
             logger.debug("The %s tasks could not be prepared.", source.task_prefix, exc_info=True)
+
+
+def is_importing_tasks() -> bool:
+    """Return whether the caller runs as part of the import of an app's ``tasks`` module."""
+    names = {f"{config.name}.tasks" for config in apps.get_app_configs()}
+    frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()))
+    return any(each.f_code.co_name == "<module>" and each.f_globals.get("__name__") in names for each in frames)
 
 
 def source_skips_checks() -> bool:

@@ -16,6 +16,7 @@ from typing import Any, Literal, NamedTuple, TypeVar
 from zoneinfo import ZoneInfo
 
 from cronsim import CronSimError
+from django.apps import apps
 from django.db import models
 from django.utils import timezone as django_timezone
 from django.utils.translation import get_language, pgettext_lazy
@@ -251,6 +252,7 @@ class Declared(NamedTuple):
 
 
 declared: dict[str, Declared] = {}  # by name, from the modules that this process has imported
+declared_outside_tasks: set[str] = set()  # names that a worker might not find; see `worker.early_fork`
 
 
 def schedule(
@@ -329,6 +331,8 @@ def schedule(
                 "@schedule(..., name=...)."
             )
         declared[own_name] = Declared(own_name, routed, call, timing, tick_argument, policy, bool(overlap))
+        if apps.ready and not registry.is_importing_tasks():
+            declared_outside_tasks.add(own_name)
         return task
 
     return declare

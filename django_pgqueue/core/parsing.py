@@ -144,6 +144,16 @@ def _integer(value: object) -> int | None:
     return None
 
 
+def parse_address(value: object, name: str = "The value") -> tuple[str, int]:
+    """Return the host, which may be empty, and the port of ``[HOST:]PORT``. An IPv6 address is in brackets."""
+    found = re.fullmatch(r"(?:\[([\w:.%-]+)\]:|([\w.-]*):)?(\d{1,5})", str(value).strip(), re.ASCII)
+    if found and 1 <= int(found[3]) <= 65_535:
+        return found[1] or found[2] or "", int(found[3])
+    raise ValueError(
+        f"{name} must be a port from 1 to 65535, as in 8080, 127.0.0.1:8080 or [::1]:8080, not {value!r:.80}."
+    )
+
+
 def parse_boolean(value: object, name: str = "The value") -> bool:
     """Return *value*: a boolean, 1 or 0, or one of the words true, false, yes, no, on and off."""
     if isinstance(value, int) and value in (0, 1):

@@ -71,6 +71,9 @@ class Handover(NamedTuple):
     reason: str
 
 
+FROM_COMMAND = Handover("", is_fork_server=True, reason="")  # See `early_fork`.
+
+
 def relaunch(command: list[str], handover: Handover, stdin: int, descriptors: Iterable[int]) -> None:
     """Replace this process with *command*, which inherits *descriptors*, and *stdin* as its standard input."""
     os.dup2(stdin, 0)

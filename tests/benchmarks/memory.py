@@ -2,8 +2,9 @@
 memory: the total PSS of a worker with eight processes, in a project with 200 MB of imports.
 
 It is read after every process has run jobs and a full garbage collection, which writes to the objects that it visits
-and so ends their sharing with the parent of a fork. `preload` adds ``--preload``. Celery's `prefork` is its default,
-and `frozen` calls ``gc.freeze()`` before each fork, which a project would have to add itself.
+and so ends their sharing with the parent of a fork. `preload` adds ``--preload``, and `all` adds ``--preload all``.
+Celery's `prefork` is its default, and `frozen` calls ``gc.freeze()`` before each fork, which a project would have to
+add itself.
 """
 
 from functools import partial
@@ -13,7 +14,11 @@ from .processes import pss_mb
 from .systems import Celery, Ours, System, Variant
 
 PROCESSES, JOBS = 8, 400
-OURS = {"default": {"flags": ["--concurrency", "1"]}, "preload": {"flags": ["--concurrency", "1", "--preload"]}}
+OURS = {
+    "default": {"flags": ["--concurrency", "1"]},
+    "preload": {"flags": ["--concurrency", "1", "--preload"]},
+    "all": {"flags": ["--concurrency", "1", "--preload", "all"]},
+}
 CELERY = {"prefork": {}, "frozen": {"freeze": True}}
 
 

@@ -15,6 +15,8 @@ from contextlib import suppress
 from itertools import cycle
 from pathlib import Path
 
+from tests.support.probes import free_port
+
 GRACE_SECONDS = 4.0
 FLAGS = ("--processes", "2", "--concurrency", "4", "--grace", str(GRACE_SECONDS), "--max-jobs", "500")
 ROOT = Path(__file__).resolve().parent.parent.parent
@@ -27,6 +29,8 @@ class Worker:
         self.number = number
         self.is_expected_to_exit = False
         self.log_file = directory / f"worker-{number}.log"
+        if "all" in flags:
+            flags = (*flags, "--health-port", f"127.0.0.1:{free_port()}")
         with self.log_file.open("w") as log:
             self.process = subprocess.Popen(
                 [sys.executable, "-m", "django", "runworker", *flags],
@@ -82,9 +86,9 @@ class Worker:
 
 class Fleet:
     def __init__(self, size: int, directory: Path, *flags: Sequence[str]) -> None:
-        """Successive workers use each of *flags* in turn. By default, every second one preloads."""
+        """Successive workers use each of *flags* in turn. By default, they take turns at the ways to start children."""
         self._size = size
-        self._flags = cycle(flags or [FLAGS, (*FLAGS, "--preload")])
+        self._flags = cycle(flags or [FLAGS, (*FLAGS, "--preload", "all"), (*FLAGS, "--preload")])
         self._directory = directory
         self._count = 0
         self.working: list[Worker] = []

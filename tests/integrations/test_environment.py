@@ -73,6 +73,7 @@ def report_of_a_command(site):
         "runworker --burst --concurrency 2",
         "runworker --burst --concurrency 1",
         "runworker --burst --concurrency 2 --preload",
+        "runworker --burst --concurrency 2 --preload all",
         "probe --run-jobs",
     ],
 )

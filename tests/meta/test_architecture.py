@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.imports import LAYERS, MODULES, PACKAGE, imports, inside
 
-# The same for the worker. `worker.entry` only starts a child, and the other modules beside it are shared.
+# The same for the worker. `entry` and `early_fork` only start a child, and the other modules beside them are shared.
 WORKER_IMPORTS = {
     "supervisor": {"maintenance", "ipc"},
     "maintenance": {"ipc"},
@@ -72,7 +72,7 @@ def test_parts_of_the_worker_import_only_lower_parts():
     forbidden = [
         f"{name} imports {imported}"
         for name in names_of("worker")
-        if part(name) != "entry"
+        if part(name) not in ("entry", "early_fork")
         for imported in inside(name)
         if layer(imported) == "worker"
         and part(imported) in WORKER_IMPORTS.keys() - WORKER_IMPORTS.get(part(name), set()) - {part(name)}

@@ -88,7 +88,6 @@ def test_the_supervisor_loads_all_that_it_can_reach_and_nothing_that_runs_tasks(
     needed = reachable_from("worker.supervisor.supervisor") - command["supervisor"]
 
     assert needed <= {
-        f"{PACKAGE}.worker.ipc.fork_server",  # with --preload, before the first child starts
         f"{PACKAGE}.execution.quota_use",  # only for type checkers
     }
     unused = ["worker.child*", "worker.slots*", "execution.attempt", "testing*", "messaging.broker"]

@@ -6,6 +6,7 @@ Until the restart, the supervisor runs the old release and starts each new child
 
 import json
 import os
+import re
 import select
 from dataclasses import asdict
 from signal import SIGKILL
@@ -22,8 +23,9 @@ from django_pgqueue.worker.ipc.protocol import (
     decode_command,
     encode_command,
 )
-from tests.support.helpers import wait_until, worker_config
+from tests.support.helpers import sql, wait_until, worker_config
 from tests.support.old_workers import Parcel
+from tests.support.probes import free_port, probe
 from tests.support.releases import RELEASES
 
 MAX_JOBS = 3
@@ -53,7 +55,7 @@ def test_a_released_supervisor_runs_children_of_the_current_package(site, start_
         os.kill(child, SIGKILL)
 
         if step != "after":
-            if release >= "0.3.0":  # its job table already has what the new child needs
+            if release not in ("0.1.0", "0.2.0"):  # its job table already has what the new child needs
                 parcel.wait_for("running", 2)
             else:
                 worker.wait_for_log("tables are not ready .* Run 'manage.py migrate'")
@@ -68,6 +70,38 @@ def test_a_released_supervisor_runs_children_of_the_current_package(site, start_
             parcel.wait_for("done", 1)
     assert worker.stop() == 0
     assert worker.log.count("ERROR") == 2, worker.log  # the two that were killed
+
+
+@pytest.mark.history
+@pytest.mark.linux
+def test_a_supervisor_that_forked_early_survives_a_rollback_and_an_upgrade(site, start_worker):
+    def run_jobs_in_new_children():
+        for _ in range(2):
+            parcel = Parcel(site)
+            parcel.let_in()
+            parcel.wait_for("done", 1)
+
+    site.install()
+    site.migrate()
+    port = free_port()
+    flags = f"--preload all --health-port {port} --concurrency 1 --max-jobs 1"
+    worker = start_worker(*flags.split(), **site.environment).wait_ready()
+    assert not worker.warnings
+
+    for release in ([*RELEASES][-1], None):
+        site.install(release)
+        run_jobs_in_new_children()
+        server = int(re.findall(r"Fork server (\d+) has imported", worker.log)[-1])
+        wait_until(
+            lambda: worker.log.count("is ready") > sql(site.database, "SELECT count(*) FROM django_pgqueue_job")[0][0]
+        )
+        os.kill(server, SIGKILL)  # The next one imports the installed files.
+        worker.wait_for_log(f"Fork server {server} died")
+        run_jobs_in_new_children()
+        assert probe(port, "/ready") == 200
+
+    assert worker.stop() == 0
+    assert worker.log.count("has imported the project") == 3 and "ERROR" not in worker.log
 
 
 # ---- the pipe protocol across releases

@@ -2,7 +2,10 @@
 
 import os
 import signal
+import socket
 import sys
+from contextlib import closing
+from http.client import HTTPConnection
 from io import StringIO
 
 import pytest
@@ -43,7 +46,7 @@ def test_reload_survives_a_syntax_error_at_the_start_and_later(manage, site):
     assert worker.log.count(" stopped.") == 2 and "immediately" not in worker.log
 
 
-@pytest.mark.parametrize("flags", ["--concurrency=1 --max-jobs=4", "--processes=2 --preload"])
+@pytest.mark.parametrize("flags", ["--concurrency=1 --max-jobs=4", "--processes=2 --preload", "--preload all"])
 def test_a_burst_runs_every_kind_of_task(manage, flags):
     first = [tasks.plain.enqueue("sync"), tasks.coroutine.enqueue("async"), tasks.atomic_with_retry.enqueue("atomic")]
     tasks.plain.using(depends_on=first, priority=10).enqueue("dependent")
@@ -59,6 +62,23 @@ def test_a_burst_runs_every_kind_of_task(manage, flags):
     assert sum(each.done for each in Job.objects.stats().tasks) == 6
     assert r"shop\tasks.py:" in worker.log and "Traceback" not in worker.log
     assert worker.log.count("Ignoring --preload: it requires Linux") == ("--preload" in flags)
+
+
+def test_the_health_port_answers(manage):
+    def status():
+        with closing(HTTPConnection("127.0.0.1", port, timeout=60)) as connection:
+            connection.request("GET", "/ready")
+            with connection.getresponse() as response:
+                return response.status
+
+    with socket.create_server(("127.0.0.1", 0)) as unused:
+        port = unused.getsockname()[1]
+    worker = manage("runworker", f"--health-port={port}")
+    worker.wait_for("is ready")
+
+    wait_until(lambda: status() == 200)
+    worker.press_ctrl_c()
+    assert worker.wait() == 0
 
 
 def test_a_worker_obeys_limits_and_schedules_and_recovers_from_a_crash(manage):

@@ -34,6 +34,11 @@ class CeleryConfig(AppConfig):
 
         conf.make_named_app_current()
 
+    def watch_early_imports(self) -> object:
+        from . import early_imports
+
+        return early_imports.ImportWatch()
+
     def import_tasks(self) -> None:
         from . import beat, conf
 

@@ -8,8 +8,9 @@ statement in `db.claim`, runs their tasks and records the outcomes; its loop is 
 
 import argparse
 import logging
+from contextlib import ExitStack, closing, nullcontext
 from dataclasses import replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 from django.db import connections
@@ -23,14 +24,17 @@ from django_pgqueue.db.connection import disable_django_pools
 from django_pgqueue.db.scan import waiting_queues
 from django_pgqueue.worker import launch, private_names, system
 from django_pgqueue.worker.config import MAX_CONCURRENCY, WorkerConfig
+from django_pgqueue.worker.ipc.process import Launcher
 from django_pgqueue.worker.logs import configure_logging
-from django_pgqueue.worker.supervisor.health_file import HealthFile
 from django_pgqueue.worker.supervisor.os_signals import ShutdownSignals
 from django_pgqueue.worker.supervisor.supervisor import Supervisor
 from django_pgqueue.worker.system import unix
 
-from .. import reloader
+from .. import probes, reloader
 from ..arguments import add_option, check_queues, get_backend, parsed_by, pattern_hint, served_queue_names
+
+if TYPE_CHECKING:
+    from django_pgqueue.worker.early_fork import EarlyFork
 
 logger = logging.getLogger("django_pgqueue")
 
@@ -65,6 +69,7 @@ class Command(BaseCommand):
         super().__init__(*args, **kwargs)
         self._signals = ShutdownSignals()
         self._is_command_line = False
+        self._early_fork: EarlyFork | None = None
 
     def run_from_argv(self, argv: list[str]) -> None:
         if handover := launch.take_handover():
@@ -151,8 +156,13 @@ class Command(BaseCommand):
         )
         parser.add_argument(
             "--preload",
-            action="store_true",
-            help="Import the project once and fork the child processes, so that they share its memory. Linux only.",
+            nargs="?",
+            choices=["all"],
+            const=True,
+            default=False,
+            metavar="all",
+            help="Import the project once and fork the child processes, so that they share its memory. With 'all', "
+            "the supervisor shares it too, and children inherit what manage.py did. Linux only.",
         )
         parser.add_argument(
             "--burst", action="store_true", help="Do one pass of maintenance, and exit when no jobs are due."
@@ -183,14 +193,7 @@ class Command(BaseCommand):
             help="Time that running jobs get to finish after SIGTERM: seconds, or a duration such as 2m (default: 25, "
             "or 1 with --reload).",
         )
-        add_option(
-            parser,
-            "--health-file",
-            str,
-            metavar="PATH",
-            help="For a liveness probe: create this file when the worker is ready, touch it every few seconds, and "
-            "remove it on exit (default: none).",
-        )
+        probes.add_arguments(parser)
         parser.add_argument(
             "--reload", action="store_true", help="Restart the worker when the code changes. For development only."
         )
@@ -204,12 +207,22 @@ class Command(BaseCommand):
         for flag in system.UNAVAILABLE_FLAGS:
             if options.get(flag.removeprefix("--").replace("-", "_")):
                 raise CommandError(f"{flag} is not available on Windows. Start the worker without it.")
+        probes.health_address(options.get("health_port"))
         if options["reload"] and not is_running_tests():
             if not reloader.is_reloaded_worker():
                 raise SystemExit(reloader.Reloader().run())
             reloader.stop_with_reloader()
         options.setdefault("skip_checks", options.get("skip_imports", False))
+        if options["preload"] == "all" and not is_running_tests():
+            from django_pgqueue.worker.early_fork import EarlyFork  # It imports the modules of a child.
+
+            obstacle = "--reload" if options["reload"] else ""
+            self._early_fork = EarlyFork(obstacle if self._is_command_line else "been started by call_command()")
         return super().execute(*args, **options)
+
+    def check(self, *args: Any, **kwargs: Any) -> None:
+        with self._early_fork.checking() if self._early_fork else nullcontext():
+            super().check(*args, **kwargs)
 
     def handle(self, *args: Any, **options: Any) -> None:
         if message := private_names.incompatibility():
@@ -226,26 +239,31 @@ class Command(BaseCommand):
             )
         if connections[config.database].in_atomic_block:
             raise CommandError("Cannot start a worker inside an atomic block: it would not see uncommitted jobs.")
-        health_file = _prepare_health_file(options["health_file"]) if options.get("health_file") else None
         configure_logging(config.log_level)
         _warn_about_memory_limit(config.max_memory)
         _warn_about_patterns(config)
         connections.close_all()  # opened by the system checks; the worker uses its own
         disable_django_pools()
-        with self._signals.watched():
-            code = Supervisor(replace(config, project=project._asdict()), self._signals, health_file).run()
-        if code:
+        if code := self._supervise(replace(config, project=project._asdict()), options):
             raise SystemExit(code)
 
+    def _supervise(self, config: WorkerConfig, options: dict[str, Any]) -> int:
+        # An early fork must come before the port, whose socket and thread it would inherit.
+        with closing(self._launcher(config)) as launcher, ExitStack() as stack:
+            opened = []
+            if address := probes.health_address(options.get("health_port")):
+                opened.append(stack.enter_context(probes.health_port(*address)))
+            if path := options.get("health_file"):
+                opened.append(stack.enter_context(probes.health_file(path)))
+            with self._signals.watched():
+                return Supervisor(config, self._signals, opened, launcher).run()
 
-def _prepare_health_file(path: str) -> HealthFile:
-    health_file = HealthFile(path)
-    try:
-        health_file.prepare()
-    except OSError as error:
-        message = f"--health-file cannot be '{path}': {error.strerror or error}."
-        raise CommandError(f"{message} Name a new file in a writable directory.") from error
-    return health_file
+    def _launcher(self, config: WorkerConfig) -> Launcher:
+        if not config.preload:
+            return Launcher()
+        from django_pgqueue.worker.ipc.fork_server import ForkServer
+
+        return ForkServer(config, self._early_fork.start_server(self._signals.restore) if self._early_fork else None)
 
 
 def _warn_about_memory_limit(megabytes: int | None) -> None:
@@ -305,7 +323,7 @@ def _worker_config(flags: dict[str, Any]) -> WorkerConfig:
         max_connections=flags["max_connections"],
         max_jobs=flags["max_jobs"],
         max_memory=flags["max_memory"],
-        preload=flags["preload"],
+        preload=bool(flags["preload"]),
         burst=flags["burst"],
         schedules=flags["schedules"],
         interval=flags["interval"],

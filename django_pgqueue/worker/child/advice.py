@@ -18,7 +18,7 @@ def log_advice(config: WorkerConfig) -> None:
     """Call this once the project's receivers are connected."""
     if config.concurrency == 1:
         return
-    if (monkey := sys.modules.get("gevent.monkey")) and monkey.is_anything_patched():
+    if is_patched_by_gevent():
         logger.warning(
             "gevent has patched this process, but its slots are threads, in which tasks may fail to start programs or "
             "to share connections. Use --concurrency 1, or --skip-checks if only your views apply the patches."
@@ -41,3 +41,7 @@ def log_advice(config: WorkerConfig) -> None:
             limit,
             config.concurrency,
         )
+
+
+def is_patched_by_gevent() -> bool:
+    return (monkey := sys.modules.get("gevent.monkey")) is not None and monkey.is_anything_patched()

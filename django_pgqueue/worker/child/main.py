@@ -117,6 +117,7 @@ def _serve(commands: TextIO, handover: Handover | None) -> NoReturn:
     # The modules imported so far are permanent, so exclude them from future garbage collections.
     gc.collect()
     gc.freeze()
+    claim_table.set_vitals(startup_megabytes=system.resident_megabytes())
     system.write_pipe(status_pipe, STARTED)
 
     def control() -> int:

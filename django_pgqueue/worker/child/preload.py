@@ -14,6 +14,7 @@ import socket
 import stat
 import sys
 import threading
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
@@ -35,15 +36,21 @@ HARMLESS_THREADS = {"jemalloc_bg_thd"}
 PF_EXITING = 0x4  # in a thread's flags; a joined thread stays listed for a moment
 
 
-def serve_forks(handover: Handover | None = None) -> None:
-    """Run the server. Return only in a forked child, whose standard input is then its pipe from the supervisor."""
+def serve_forks(handover: Handover | None = None, other_obstacles: Callable[[], list[str]] = list) -> None:
+    """
+    Run the server. Return only in a forked child, whose standard input is then its pipe from the supervisor.
+
+    *other_obstacles* is called once the tasks are imported.
+    """
     # Exit with the supervisor, even during an import that hangs. Forks don't inherit this.
     prctl(PR_SET_PDEATHSIG, unix.signal.SIGKILL)
     signal.signal(signal.SIGINT, lambda number, frame: None)  # the supervisor decides how to react to Ctrl-C
     with socket.socket(fileno=take_over_stdin()) as channel:
         channel.setblocking(True)
         with channel.makefile() as lines:
-            line = handover.first_line if handover else lines.readline()
+            line = (handover and handover.first_line) or lines.readline()
+        if not line:  # The supervisor has ended before it needed a child.
+            os._exit(0)
 
         def relaunch(command: list[str], reason: str) -> None:
             launch.relaunch(command, Handover(line, True, reason), channel.fileno(), ())
@@ -52,11 +59,11 @@ def serve_forks(handover: Handover | None = None) -> None:
         config = WorkerConfig.from_json(request["config"])
         set_up_project(config, request["python_path"], relaunch, handover)
         is_complete = import_task_modules()
-        obstacles = _prepare_to_fork(channel)
+        obstacles = other_obstacles() or prepare_to_fork(channel.fileno())
         # Each child retries the tasks that failed, and must read their schedules before it imports the URLs.
         if has_urls := config.imports_urls and is_complete and not obstacles:
             preload_remaining(config)
-            obstacles = _prepare_to_fork(channel)
+            obstacles = prepare_to_fork(channel.fileno())
         _send(channel, obstacles=obstacles, has_urls=has_urls)
         while not obstacles and (descriptors := unix.socket.recv_fds(channel, 1, MAX_DESCRIPTORS)[1]):
             stdin, *others = descriptors
@@ -76,8 +83,8 @@ def serve_forks(handover: Handover | None = None) -> None:
     os._exit(0)
 
 
-def _prepare_to_fork(channel: socket.socket) -> list[str]:
-    """Clean up after imports, and describe what still makes forking unsafe."""
+def prepare_to_fork(stdin: int) -> list[str]:
+    """Clean up after imports, and describe what still makes forking unsafe. A fork replaces the descriptor *stdin*."""
     discard_connections()
     for stream in (sys.stdout, sys.stderr):  # Flush them, or each child would repeat the buffered output.
         with suppress(AttributeError, OSError, ValueError):
@@ -85,7 +92,7 @@ def _prepare_to_fork(channel: socket.socket) -> list[str]:
     # A collection writes to every object that it examines, which would copy the shared pages.
     gc.collect()
     gc.freeze()
-    return [*_running_threads(), *_open_connections(channel)]
+    return [*_running_threads(), *_open_connections(stdin)]
 
 
 def _running_threads() -> list[str]:
@@ -111,9 +118,9 @@ def _native_thread_names() -> list[str]:
     return names
 
 
-def _open_connections(channel: socket.socket) -> list[str]:
+def _open_connections(stdin: int) -> list[str]:
     """Describe the sockets on which children would read each other's replies."""
-    ours = {_socket_inode(descriptor) for descriptor in (1, 2, channel.fileno())}  # systemd's journal is a socket
+    ours = {_socket_inode(descriptor) for descriptor in (stdin, 1, 2)}  # systemd's journal is a socket
     found = set()
     for descriptor in [int(path.name) for path in Path("/proc/self/fd").iterdir()]:
         if (inode := _socket_inode(descriptor)) is None or inode in ours:

@@ -31,7 +31,7 @@ def set_up_project(
     """
     Set up Django, the databases and logging, once: a second ``django.setup()`` would disable existing loggers.
 
-    With a *handover*, the project's launcher has set up Django.
+    With a *handover*, the project's launcher or the command has set up Django.
     """
     global _is_set_up
     if _is_set_up:
@@ -52,7 +52,7 @@ def set_up_project(
     from django_pgqueue.worker import error_email  # it imports the models
 
     error_email.include_tracebacks(config.database)
-    if handover is not None:
+    if handover is not None and handover.reason:
         logger.info("This child was started through the project's launcher. Without it, %s.", handover.reason)
     if project and (differences := project.differences()):
         logger.warning(

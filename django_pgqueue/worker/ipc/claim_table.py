@@ -43,7 +43,7 @@ class ClaimState(NamedTuple):
 
 class Vitals(NamedTuple):
     """
-    Timestamps that a supervisor and its child share. The field order is part of the table layout.
+    Values, mostly timestamps, that a supervisor and its child share. The field order is part of the table layout.
 
     Written by the child:
 
@@ -56,6 +56,7 @@ class Vitals(NamedTuple):
     - *drain_confirmed_for*: the *drain_requested_at* for which the child has stopped claiming.
     - *blocked_since*: when a lasting block of the event loop began; zero while there is none.
     - *login_rejected_at*: a recent time while the database keeps rejecting the child's credentials; otherwise zero.
+    - *startup_megabytes*: its resident memory when it became ready.
 
     Written by the supervisor:
 
@@ -82,6 +83,7 @@ class Vitals(NamedTuple):
     blocked_since: float = 0.0
     follower_since: float = 0.0
     login_rejected_at: float = 0.0
+    startup_megabytes: float = 0.0
 
 
 _VITAL_INDEXES = {name: index for index, name in enumerate(Vitals._fields)}

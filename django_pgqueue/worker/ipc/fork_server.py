@@ -1,10 +1,10 @@
 """
 The supervisor's handle on the fork server of ``runworker --preload``. `child.preload` is the other side.
 
-The supervisor has threads, sockets and locks, so it must not fork. The server is a fresh interpreter that imports the
-project once and then only forks. It forks through an intermediate process that exits at once, and the supervisor, as a
-subreaper (Linux only), adopts the new child. The supervisor therefore waits for it and signals it like any other child,
-and the server can die without affecting it.
+The supervisor has threads, sockets and locks, so it must not fork. The server is a fresh interpreter, unless
+`early_fork` provides the first. It imports the project once and then only forks. It forks through an intermediate
+process that exits at once, and the supervisor, as a subreaper (Linux only), adopts the new child. The supervisor
+therefore waits for it and signals it like any other child, and the server can die without affecting it.
 
 The two communicate over a socket on the server's standard input. A restarted server may be from a newer release, so the
 rules of `protocol` apply:
@@ -27,12 +27,13 @@ import threading
 import time
 from contextlib import suppress
 from dataclasses import replace
+from math import inf
 from typing import IO, Any
 
 from django_pgqueue.core import clock
 from django_pgqueue.core.system import wait_until_ready
 from django_pgqueue.worker.config import WorkerConfig
-from django_pgqueue.worker.system import Inherited, prctl, unix
+from django_pgqueue.worker.system import KILL_SIGNAL, Inherited, prctl, resident_megabytes, unix
 
 from .process import Launcher, Process, entry_arguments, entry_environment
 
@@ -51,14 +52,17 @@ class ForkServer(Launcher):
     """
     Forks children from a server, which it starts when a child is needed and no server is running.
 
-    If the project can't be preloaded, it logs why and starts fresh interpreters from then on.
+    If the project can't be preloaded, it logs why and starts fresh interpreters from then on. If an *early_server*
+    fails, it tries an ordinary one first.
     """
 
-    def __init__(self, config: WorkerConfig) -> None:
+    def __init__(self, config: WorkerConfig, early_server: "Server | None" = None) -> None:
         self._config = config
-        self._server: _Server | None = None
+        self._server = early_server
+        if early_server is not None:
+            self.saved_seconds = time.process_time()  # So far, this process has only imported the project.
         self._is_enabled = True
-        self._has_been_subreaper = False
+        self._has_been_subreaper = early_server is not None
 
     @property
     def adopts_orphans(self) -> bool:
@@ -89,7 +93,7 @@ class ForkServer(Launcher):
                 self._check_loading(server)
             elif server.process.poll() is not None:
                 logger.warning("Fork server %s died; another starts when a child is needed.", server.process.pid)
-                self._discard()
+                self._replace(server, "the first one died")
         return [] if self._server is None else [self._server.process.pid]
 
     def close(self) -> None:
@@ -103,22 +107,24 @@ class ForkServer(Launcher):
             return
         self._has_been_subreaper = True
         try:
-            self._server = _Server(self._config)
+            self._server = Server.start()
         except OSError as error:
             self._disable(f"the fork server could not be started ({error})")
 
-    def _request(self, server: "_Server", descriptors: list[int]) -> dict[str, Any]:
+    def _request(self, server: "Server", descriptors: list[int]) -> dict[str, Any]:
         try:
             server.send(descriptors)
             reply = server.receive()
         except OSError as error:
-            self._discard()  # a late reply would be mistaken for that to the next request
+            self._replace(server, "the first one did not reply")  # a late reply would be mistaken for the next
             raise OSError(f"the fork server did not reply: {error}") from error
         if "error" in reply:
             raise OSError(reply["error"])
         return reply
 
-    def _check_loading(self, server: "_Server") -> None:
+    def _check_loading(self, server: "Server") -> None:
+        if server.started_at == inf:
+            server.load(self._config)
         if not server.has_replied():
             if clock.now() - server.started_at > LOAD_SECONDS:
                 self._disable(f"the project is still being imported after {LOAD_SECONDS:.0f} s")
@@ -126,10 +132,15 @@ class ForkServer(Launcher):
         try:
             reply = server.receive()
         except OSError:
-            self._disable("the fork server died while importing the project")
+            if server.is_early:
+                self._replace(server, "the first one died")
+            else:
+                self._disable("the fork server died while importing the project")
             return
         obstacles = reply["obstacles"]
-        if obstacles and reply.get("has_urls"):
+        if obstacles and server.is_early:
+            self._replace(server, f"the first one had {' and '.join(obstacles)}")
+        elif obstacles and reply.get("has_urls"):
             text = "Importing the URLs and template libraries leaves %s, so each child imports them after the fork."
             logger.info(text, " and ".join(obstacles))
             self._config = replace(self._config, imports_urls=False)
@@ -143,6 +154,12 @@ class ForkServer(Launcher):
             server.is_ready = True
             logger.info("Fork server %s has imported the project.", server.process.pid)
 
+    def _replace(self, server: "Server", reason: str) -> None:
+        """Have `prepare` start another server."""
+        if server.is_early:
+            log_second_import(reason)
+        self._discard()
+
     def _disable(self, reason: str) -> None:
         logger.warning("Ignoring --preload: %s.", reason)
         self._is_enabled = False
@@ -154,24 +171,39 @@ class ForkServer(Launcher):
             self._server = None
 
 
-class _Server:
-    """One server process and the socket to it. It *is_ready* once it has imported the project."""
+def log_second_import(reason: str) -> None:
+    logger.warning(
+        "In spite of --preload all, a fork server imports the project again, because %s. That takes about %d MB more.",
+        reason,
+        resident_megabytes(),
+    )
 
-    def __init__(self, config: WorkerConfig) -> None:
-        self.started_at = clock.now()
+
+class Server:
+    """One server *process* and the *channel* to it. It *is_ready* once it has imported the project."""
+
+    def __init__(self, process: Process, channel: socket.socket, *, is_early: bool = False) -> None:
+        self.process = process
+        self.is_early = is_early
         self.is_ready = False
-        self._socket, theirs = socket.socketpair()
+        self.started_at = inf  # when it was asked to import the project
+        self._socket = channel
         self._socket.settimeout(REPLY_SECONDS)
-        with theirs:
-            try:
-                request = {"config": config.to_json(), "python_path": os.environ.get("PYTHONPATH")}
-                self._socket.sendall(json.dumps(request).encode() + b"\n")
-                command = [sys.executable, *entry_arguments(), "--preload"]
-                self.process = subprocess.Popen(command, stdin=theirs.fileno(), env=entry_environment())
-            except OSError:
-                self._socket.close()
-                raise
-        self._replies = self._socket.makefile("rb")
+        self._replies = channel.makefile("rb")
+
+    @classmethod
+    def start(cls) -> "Server":
+        """Start a fresh interpreter."""
+        ours, theirs = socket.socketpair()
+        with ours, theirs:
+            command = [sys.executable, *entry_arguments(), "--preload"]
+            return cls(subprocess.Popen(command, stdin=theirs.fileno(), env=entry_environment()), ours.dup())
+
+    def load(self, config: WorkerConfig) -> None:
+        self.started_at = clock.now()
+        request = {"config": config.to_json(), "python_path": os.environ.get("PYTHONPATH")}
+        with suppress(OSError):  # If it has died, `receive` says so.
+            self._socket.sendall(json.dumps(request).encode() + b"\n")
 
     def has_replied(self) -> bool:
         return bool(wait_until_ready([self._socket.fileno()], 0))
@@ -187,7 +219,7 @@ class _Server:
 
     def kill(self) -> None:
         # Its atexit functions belong to the children, so there is nothing to shut down.
-        self.process.kill()
+        self.process.send_signal(KILL_SIGNAL)
         with suppress(subprocess.TimeoutExpired):
             self.process.wait(REPLY_SECONDS)
         self._replies.close()
@@ -195,11 +227,11 @@ class _Server:
 
 
 class ForkedProcess:
-    """A `Process` that the supervisor has adopted. Thread-safe."""
+    """A `Process` that the supervisor has forked or adopted. Thread-safe."""
 
-    def __init__(self, pid: int, stdin: IO[bytes]) -> None:
+    def __init__(self, pid: int, stdin: IO[bytes] | None = None) -> None:
         self.pid = pid
-        self.stdin: IO[bytes] | None = stdin
+        self.stdin = stdin
         self._exit_code: int | None = None
         self._lock = threading.Lock()  # Once the child is reaped, another process may get its id.
 

@@ -60,6 +60,8 @@ class Process(Protocol):
 class Launcher:
     """Starts each child as a fresh interpreter. Used on the supervisor's main thread."""
 
+    saved_seconds = 0.0  # How much longer than the first child a fresh interpreter would take to start.
+
     @property
     def adopts_orphans(self) -> bool:
         """Whether the supervisor becomes the parent of descendants whose own parent exits."""

@@ -38,13 +38,13 @@ class HealthFile:
         # Try another name, because a probe must not find the file yet.
         tempfile.TemporaryFile(dir=self._path.parent).close()
 
-    def update(self, *, is_login_rejected: bool) -> None:
+    def update(self, *, is_ready: bool = True, is_login_rejected: bool) -> None:
         """Create or touch the file if that is due. Warn once if it can't or mustn't be touched."""
-        if clock.now() < self._touch_at:
+        if not is_ready or clock.now() < self._touch_at:
             return
         self._touch_at = clock.now() + TOUCH_SECONDS
         problem = ""
-        if is_login_rejected:  # a restart would read the new password
+        if is_login_rejected:
             problem = "the database rejects this worker's credentials"
         else:
             try:

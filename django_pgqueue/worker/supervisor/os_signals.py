@@ -12,6 +12,7 @@ import signal
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 from types import FrameType
+from typing import Any
 
 from django_pgqueue.core.stop_requests import StopRequests
 from django_pgqueue.worker.ipc.protocol import STOP_SIGNALS
@@ -32,10 +33,15 @@ class ShutdownSignals(StopRequests):
         super().__init__()
         self.is_supervised = False
         self._wakeup: Wakeup | None = None
+        self._handlers_before: dict[int, Any] = {}
+        self._wakeup_before = -1
 
     def watch(self) -> None:
         """Install the handlers. Call this again after the system checks, whose imports may have replaced them."""
-        self._wakeup = self._wakeup or Wakeup()
+        if self._wakeup is None:
+            self._wakeup = Wakeup()
+            self._handlers_before = {each: signal.getsignal(each) for each in (*STOP_SIGNALS, *CHILD_EXIT_SIGNALS)}
+            self._wakeup_before = signal.set_wakeup_fd(-1)
         signal.set_wakeup_fd(self._wakeup.writer, warn_on_full_buffer=False)  # Python writes a byte for each signal
         for number in STOP_SIGNALS:
             signal.signal(number, self._on_signal)
@@ -49,18 +55,20 @@ class ShutdownSignals(StopRequests):
         if self._wakeup is not None:  # `watch` installed them for the life of the process
             yield
             return
-        before = {number: signal.getsignal(number) for number in (*STOP_SIGNALS, *CHILD_EXIT_SIGNALS)}
-        wakeup_before = signal.set_wakeup_fd(-1)
         self.watch()
         try:
             yield
         finally:
-            signal.set_wakeup_fd(wakeup_before)
-            for number, handler in before.items():
-                signal.signal(number, signal.SIG_DFL if handler is None else handler)  # None: not set from Python
-            assert self._wakeup is not None
-            self._wakeup.close()
-            self._wakeup = None
+            self.restore()
+
+    def restore(self) -> None:
+        """Undo `watch`."""
+        signal.set_wakeup_fd(self._wakeup_before)
+        for number, handler in self._handlers_before.items():
+            signal.signal(number, signal.SIG_DFL if handler is None else handler)  # None: not set from Python
+        assert self._wakeup is not None
+        self._wakeup.close()
+        self._wakeup = None
 
     def sleep(self, seconds: float, descriptors: Sequence[int]) -> None:
         """Sleep until a signal arrives or one of *descriptors* is readable, for at most *seconds*."""

@@ -57,6 +57,7 @@ class ChildManager:
         self.restart_at = 0.0
         self.has_successor = False
         self.was_rejected = False
+        self.startup_megabytes = 0.0  # of the last child that became ready
         self._config = config
         self._name = name
         self._report = report
@@ -194,6 +195,7 @@ class ChildManager:
         status = child.read_status()
         if status.has_started and not self._is_ready:
             self._is_ready = True
+            self.startup_megabytes = child.vitals().startup_megabytes
             self._early_deaths = 0
             logger.info("Child %s is ready.", child.pid)
         return status

@@ -10,7 +10,9 @@ import os
 import random
 import secrets
 import socket
-from math import inf
+from collections.abc import Sequence
+from math import ceil, inf
+from typing import Protocol
 
 import psycopg
 
@@ -29,7 +31,6 @@ from django_pgqueue.worker.maintenance.pause_watcher import Drain
 from django_pgqueue.worker.threads import Watchdog
 
 from .hangs import KILL_AFTER_SECONDS
-from .health_file import HealthFile
 from .last_signals import config_within, send_last_signals
 from .listener import Listener
 from .os_signals import EXIT_FORCED, ShutdownSignals, reap_orphans
@@ -46,14 +47,25 @@ EXIT_OK = 0
 EXIT_CANNOT_START = 1
 
 
+class Probe(Protocol):
+    """The health file or the health port. It fails while the login is rejected, and if the updates stop."""
+
+    def update(self, *, is_ready: bool, is_login_rejected: bool) -> None: ...
+
+
 class Supervisor:
     """Runs one worker on the main thread. The handlers of *signals* may already be installed."""
 
     def __init__(
-        self, config: WorkerConfig, signals: ShutdownSignals | None = None, health_file: HealthFile | None = None
+        self,
+        config: WorkerConfig,
+        signals: ShutdownSignals | None = None,
+        probes: Sequence[Probe] = (),
+        launcher: Launcher | None = None,
     ) -> None:
         self._config = config
-        self._health_file = health_file
+        self._probes = probes
+        self._has_warned_about_memory = False
         self._supervising_since = 0.0
         self._startup_seconds: float | None = None  # until the first child was ready
         self._name = f"{socket.gethostname()[:180]}:{os.getpid()}:{secrets.token_hex(4)}"
@@ -75,7 +87,7 @@ class Supervisor:
         self._session = Session(config.database, f"pgqueue start {os.getpid()}")
         self._watchdog = Watchdog([self._session, self._maintenance.session, *self._listener.sessions])
         self._poll_at = 0.0  # monotonic; when the next child is asked to poll
-        self._launcher = _launcher_for(config)
+        self._launcher = launcher or Launcher()
         self._managers = [self._new_manager() for _ in range(config.processes)]
 
     def run(self) -> int:
@@ -102,8 +114,6 @@ class Supervisor:
             try:
                 code = self._supervise()
             finally:
-                if self._health_file is not None:
-                    self._health_file.remove()
                 self._launcher.close()
                 self._listener.stop()
                 self._maintenance.stop(MAINTENANCE_STOP_SECONDS)
@@ -118,6 +128,7 @@ class Supervisor:
 
     def _may_wait(self) -> bool:
         """Whether there is still time to send alerts, after the children have exited."""
+        self._update_probes()
         if self._stop_by is None and self._should_stop():
             self._stop_by = clock.now() + self._config.grace
         return self._signals.count < 2 and clock.now() < (self._stop_by or inf) + KILL_AFTER_SECONDS
@@ -138,8 +149,7 @@ class Supervisor:
                 self._poll_child(manager)
             self._replace_retired()
             self._publish_drain()
-            if self._health_file is not None and self._startup_seconds is not None:
-                self._health_file.update(is_login_rejected=self._is_login_rejected())
+            self._update_probes()
             if self._config.burst:
                 self._publish_maintenance()
             if clock.now() >= self._poll_at:
@@ -194,9 +204,15 @@ class Supervisor:
                 child.set_vitals(maintained_at=passed_at)
                 child.request_scan()
 
+    def _update_probes(self) -> None:
+        for probe in self._probes:
+            # A restart would read a new password, but during a shutdown it would only interrupt jobs.
+            is_login_rejected = not self._should_stop() and self._is_login_rejected()
+            probe.update(is_ready=self._startup_seconds is not None, is_login_rejected=is_login_rejected)
+
     def _is_login_rejected(self) -> bool:
         """Open sessions survive a change of the password, so any one process may be the only one to notice it."""
-        if self._maintenance.session.rejections.cause:
+        if self._session.rejections.cause or self._maintenance.session.rejections.cause:
             return True
         return any(child.vitals().login_rejected_at for child in self._children())
 
@@ -204,7 +220,9 @@ class Supervisor:
         child = manager.child
         status = manager.poll()
         if status.has_started and self._startup_seconds is None:
-            self._startup_seconds = clock.now() - self._supervising_since
+            self._startup_seconds = clock.now() - self._supervising_since + self._launcher.saved_seconds
+        if status.has_started:
+            self._warn_about_memory(manager.startup_megabytes)
         has_died = child is not None and manager.child is not child
         # A dead child may have been woken for jobs that it never claimed.
         if has_died:
@@ -213,6 +231,16 @@ class Supervisor:
             self._wake_one(exclude=manager.child, claim_at_once=False)
         if status.has_more_jobs or status.is_idle or has_died:
             self._listener.child_status_changed(more_jobs=status.has_more_jobs or has_died)
+
+    def _warn_about_memory(self, megabytes: float) -> None:
+        if megabytes > (self._config.max_memory or inf) and not self._has_warned_about_memory:
+            self._has_warned_about_memory = True
+            logger.warning(
+                "--max-memory is %d MB, but a child uses %d MB at startup, so it is replaced every few jobs. Raise "
+                "the limit.",
+                self._config.max_memory,
+                ceil(megabytes),
+            )
 
     def _replace_retired(self) -> None:
         """
@@ -330,6 +358,7 @@ class Supervisor:
                     log_rejected_burst(self._session.rejections.cause)
                     return False
                 stall.failed(error)
+                self._update_probes()
                 self._sleep(CHECK_SECONDS if is_lock_conflict(error) else outage.failed(error))
         return False
 
@@ -341,11 +370,3 @@ class Supervisor:
                     logger.warning("%s %s", text, capacity.OVERSUBSCRIBED_HINT)
         except psycopg.Error as error:  # the maintenance thread reports missing migrations and privileges
             logger.debug("Could not read the connection limits: %s", error)
-
-
-def _launcher_for(config: WorkerConfig) -> Launcher:
-    if not config.preload:
-        return Launcher()
-    from django_pgqueue.worker.ipc.fork_server import ForkServer
-
-    return ForkServer(config)

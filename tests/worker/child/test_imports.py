@@ -21,7 +21,7 @@ from tests.support.workers import FreshWorker, wait_for_status
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
-PRELOAD = pytest.param("--preload", marks=pytest.mark.linux)
+PRELOAD = [pytest.param(flags, marks=pytest.mark.linux) for flags in ("--preload", "--preload all")]
 SETTINGS = """
 import os
 DATABASES = {"default": {"ENGINE": "django.db.backends.postgresql", "NAME": os.environ["DATABASE_NAME"]}}
@@ -63,7 +63,7 @@ def state():
 """
 MODULES = {
     "tasks": "@schedule('0 0 1 1 *')\n@task\ndef report(): return state()",
-    "views": "from django_pgqueue import schedule\n@schedule('0 0 1 1 *')\n@task\ndef yearly(): pass",
+    "views": "@task\ndef yearly(): pass",
     "urls": """
         from django.urls import path
         from . import views
@@ -75,7 +75,7 @@ MODULES = {
     "csrf": "def refuse(request, reason=''): pass",
     "middleware": "class Middleware: pass",
     "templatetags/prices": "from django.template import Library\nregister = Library()\nfrom store import feeds",
-    "feeds": "@schedule('0 0 1 1 *')\n@task\ndef rebuild(): pass",
+    "feeds": "@task\ndef rebuild(): pass",
 }
 RECEIVERS = sorted(MODULES)
 OTHER_FILES = {
@@ -128,6 +128,10 @@ class Site:
         with path.open("a") as file:
             file.write(f"{textwrap.dedent(text)}\n")
 
+    def add_schedules_outside_tasks(self):
+        for module, name in (("views", "yearly"), ("feeds", "rebuild")):
+            self.append(module, f"from django_pgqueue import schedule\nschedule('0 0 1 1 *')({name})")
+
     def shorten(self, constant):
         self.append("apps", f"from django_pgqueue.worker.child import imports\nimports.{constant} = 0.01")
 
@@ -165,7 +169,7 @@ def declared_schedules():
 
 
 @pytest.mark.versions
-@pytest.mark.parametrize("flags", ["", "--burst --concurrency 1", PRELOAD])
+@pytest.mark.parametrize("flags", ["", "--burst --concurrency 1", *PRELOAD])
 def test_the_first_job_has_the_modules_and_receivers_of_a_command(site, flags):
     job_id = call()
 
@@ -173,19 +177,22 @@ def test_the_first_job_has_the_modules_and_receivers_of_a_command(site, flags):
 
     assert result_of(job_id) == json.loads(site.command("report"))
     assert result_of(job_id)["receivers"] == RECEIVERS
-    assert "ERROR" not in worker.log
+    assert "ERROR" not in worker.log and "imports the project again" not in worker.log
 
 
-@pytest.mark.parametrize("flags", ["", PRELOAD])
+@pytest.mark.parametrize("flags", ["", *PRELOAD])
 def test_schedules_that_only_the_urls_or_the_template_tags_import_do_not_run(site, flags):
+    site.add_schedules_outside_tasks()
+
     worker = site.start(flags)
 
     assert declared_schedules() == ["store.tasks.report"]
     assert "schedules in store.views do not run because" in worker.log
 
 
-@pytest.mark.parametrize("flags", ["", PRELOAD])
+@pytest.mark.parametrize("flags", ["", *PRELOAD])
 def test_with_the_bridge_the_schedules_of_views_run_too(site, flags):
+    site.add_schedules_outside_tasks()
     site.append("settings", BRIDGE)
     site.append("views", "from .celery import app\napp.conf.beat_schedule = {'beat': {'task': 'x', 'schedule': 9e4}}")
     site.append("views", "signal.signal(signal.SIGUSR2, print)")
@@ -207,10 +214,11 @@ def test_with_the_bridge_the_schedules_of_views_run_too(site, flags):
     ],
     ids=["flag", "variable without the bridge", "flag with the bridge", "variable"],
 )
-def test_skipping_the_checks(site, setting, flags, variable, receivers):
+@pytest.mark.parametrize("preload", ["", *PRELOAD])
+def test_skipping_the_checks(site, setting, flags, variable, receivers, preload):
     site.append("settings", setting)
 
-    site.start(flags, CELERY_SKIP_CHECKS=variable)
+    site.start(f"{flags} {preload}", CELERY_SKIP_CHECKS=variable)
 
     assert result_of(call())["receivers"] == receivers
 
@@ -246,6 +254,7 @@ def test_jobs_wait_for_slow_urls_and_the_log_says_so(site):
 
 @pytest.mark.parametrize("setting", ["", BRIDGE], ids=["native", "bridge"])
 def test_a_hung_tasks_module_releases_jobs_and_the_urls_follow_it(site, setting):
+    site.add_schedules_outside_tasks()
     site.append("settings", setting)
     site.shorten("IMPORT_SECONDS")
     release_tasks, release_views = site.hold("tasks"), site.hold("views")
@@ -264,44 +273,49 @@ def test_a_hung_tasks_module_releases_jobs_and_the_urls_follow_it(site, setting)
     assert declared_schedules() == ["store.tasks.report", *["store.views.yearly"] * bool(setting)]
 
 
-@pytest.mark.parametrize("flags", ["", PRELOAD])
+@pytest.mark.parametrize("flags", ["", *PRELOAD])
 def test_a_failed_import_is_logged_and_affects_only_itself(site, flags):
     site.append("views", "if IN_CHILD: sys.exit('no key')")
 
     worker = site.start(flags)
 
     assert {"feeds", "middleware"} <= {*result_of(call())["receivers"]}
-    assert re.search("The URLs cannot be imported, so jobs run without the receivers .* restart .* no key", worker.log)
+    logged = re.search(
+        "The URLs cannot be imported, so jobs run without the receivers .* restart .* no key", worker.log
+    )
+    assert bool(logged) == ("all" not in flags)  # Its children have the command's import, which has succeeded.
 
 
 @pytest.mark.parametrize("module", ["tasks", "views"])
-def test_a_module_may_set_signal_handlers_but_not_prevent_a_shutdown(site, module):
+@pytest.mark.parametrize("flags", ["", *PRELOAD])
+def test_a_module_may_set_signal_handlers_but_not_prevent_a_shutdown(site, module, flags):
     site.append(module, "signal.signal(signal.SIGTERM, signal.SIG_IGN)")
-    worker = site.start().wait_ready()
+    worker = site.start(flags).wait_ready()
 
     assert {*result_of(call())["receivers"]} == {*RECEIVERS}
     assert "ERROR" not in worker.log
-    assert ("was executed twice" in worker.log) == (module == "tasks")
+    assert ("was executed twice" in worker.log) == (module == "tasks" and not flags)
     os.kill(pid := worker.child_pid, signal.SIGTERM)
     wait_until(lambda: worker.child_pid != pid)
     assert worker.stop() == 0
 
 
-def test_imports_leave_no_connection_open(site):
+@pytest.mark.parametrize("flags", ["", *PRELOAD])
+def test_imports_leave_no_connection_open(site, flags):
     for module in ("tasks", "views"):
         site.append(module, "kept = connection.cursor()\nkept.execute('SET application_name = importing')")
 
-    site.start().wait_ready()
+    site.start(flags).wait_ready()
 
     wait_until(lambda: not here("SELECT pid FROM pg_stat_activity WHERE application_name = 'importing'"))
 
 
-@pytest.mark.linux
+@pytest.mark.parametrize("flags", PRELOAD)
 @pytest.mark.parametrize("starts_thread", [False, True])
-def test_the_urls_are_preloaded_unless_they_prevent_forking(site, starts_thread):
+def test_the_urls_are_preloaded_unless_they_prevent_forking(site, flags, starts_thread):
     site.append("views", f"if {starts_thread}: threading.Thread(target=time.sleep, args=[999], daemon=True).start()")
 
-    worker = site.start("--preload")
+    worker = site.start(flags)
 
     after_the_fork = sorted({*RECEIVERS} - {"tasks"}) if starts_thread else []
     assert result_of(call("other_tasks.own_imports")) == after_the_fork
@@ -336,17 +350,11 @@ def test_with_enough_time_the_last_alerts_reach_receivers_in_views(site):
 
 
 @pytest.mark.parametrize(
-    ("module", "setting", "flags"),
-    [
-        ("views", "", ""),
-        ("views", BRIDGE, ""),
-        pytest.param("views", BRIDGE, "--preload", marks=pytest.mark.linux),
-        pytest.param("feeds", "", "--preload", marks=pytest.mark.linux),
-        ("celery", BRIDGE, ""),
-        ("tasks", "", ""),
-    ],
-    ids=["views", "bridge", "preloaded bridge", "preloaded tags", "Celery app", "tasks"],
+    ("module", "setting"),
+    [("views", ""), ("views", BRIDGE), ("feeds", ""), ("celery", BRIDGE), ("tasks", "")],
+    ids=["views", "bridge", "tags", "Celery app", "tasks"],
 )
+@pytest.mark.parametrize("flags", ["", *PRELOAD])
 def test_a_module_that_configures_logging_does_not_silence_failures(site, module, setting, flags):
     site.append("settings", f"{setting}\nimport logging\nlogging.getLogger('noisy')\nLOGGING = {{'version': 1}}")
     site.append(module, "import logging.config\nlogging.config.dictConfig({'version': 1})")
@@ -370,7 +378,7 @@ def test_a_job_that_configures_logging_does_not_silence_its_failure(site, code):
     assert "failed permanently" in worker.log
 
 
-@pytest.mark.parametrize("flags", ["", PRELOAD])
+@pytest.mark.parametrize("flags", ["", *PRELOAD])
 def test_the_named_celery_app_precedes_the_tasks_and_gets_those_of_other_apps(site, flags):
     site.append("settings", BRIDGE)
     site.append("celery", "import signal\nsignal.signal(signal.SIGTERM, signal.SIG_IGN)")
@@ -413,3 +421,75 @@ def test_a_pattern_as_a_queue_gets_a_warning(site):
         ("--queue", "'ma*'"),
         ("--exclude-queue", "'sl?w'"),
     ]
+
+
+ADD_ENTRY = "app.add_periodic_task(9e4, app.signature('x'), name='beat')"
+ON_SIGNAL = f"app.on_after_{{}}.connect(lambda **kwargs: {ADD_ENTRY}, weak=False)"
+
+
+@pytest.mark.parametrize("flags", PRELOAD)
+@pytest.mark.parametrize(
+    ("code", "runs", "imports_again"),
+    [
+        ({"views": ADD_ENTRY}, True, False),
+        ({"feeds": ADD_ENTRY}, False, True),
+        ({"tasks": ON_SIGNAL.format("configure")}, True, True),
+        ({"tasks": ON_SIGNAL.format("finalize")}, True, False),
+        ({"tasks": ON_SIGNAL.format("finalize"), "views": "app.tasks"}, True, True),
+        ({"tasks": ADD_ENTRY, "views": "from . import tasks"}, True, False),
+    ],
+)
+def test_both_ways_to_preload_run_the_same_beat_entries(site, flags, code, runs, imports_again):
+    site.append("settings", BRIDGE)
+    for module, text in code.items():
+        site.append(module, f"from .celery import app\n{text}")
+
+    worker = site.start(flags)
+
+    assert ("beat" in declared_schedules()) == runs
+    assert worker.log.count("imports the project again") == (imports_again and "all" in flags)
+
+
+@pytest.mark.linux
+@pytest.mark.parametrize(
+    ("code", "flags", "reason"),
+    [
+        ("", "", None),
+        ("threading.Thread(target=time.sleep, args=[999], name='agent', daemon=True).start()", "", "thread 'agent'"),
+        ("import socket; pair = socket.socketpair()", "", "a socket open"),
+        ("sys.modules['gevent.monkey'] = type('', (), {'is_anything_patched': lambda: True})", "", "gevent"),
+        ("os.register_at_fork(after_in_child=lambda: os._exit(1))", "", "the first one died"),
+        ("", "--reload", "--reload"),
+    ],
+)
+def test_children_share_the_commands_import_unless_that_is_unsafe(site, code, flags, reason):
+    site.append("views", f"if not IN_CHILD: {code or 'pass'}")
+    site.append("other_tasks", "@task\ndef is_shared(): return imported_by['views'] == os.getppid()")
+
+    worker = site.start(f"--preload all --max-jobs 1 {flags}")
+
+    assert [result_of(call("other_tasks.is_shared")) for _ in range(2)] == [reason is None] * 2
+    assert worker.stop() == 0
+    assert len(worker.warnings) == bool(reason)
+    assert not reason or re.search(rf"imports the project again, because .*{reason}.* \d+ MB more", worker.log)
+
+
+@pytest.mark.parametrize(("value", "preload"), [(False, False), (True, True), ("all", True)])
+def test_the_configurations_preload_stays_a_boolean(monkeypatch, value, preload):
+    configs = []
+    monkeypatch.setattr(runworker, "_run_in_this_process", configs.append)
+
+    call_command("runworker", preload=value)
+
+    assert configs[0].preload is preload
+
+
+@pytest.mark.parametrize("flags", ["", *PRELOAD])
+def test_a_memory_limit_below_the_size_at_startup_is_reported_once(site, flags):
+    worker = site.start(f"--max-memory 10 --processes 2 {flags}")
+
+    result_of(call())
+
+    worker.wait_for_log(r"(is ready[\s\S]*){3}")
+    [warning] = worker.warnings
+    assert int(re.search(r"--max-memory is 10 MB, but a child uses (\d+) MB at startup", warning)[1]) > 10

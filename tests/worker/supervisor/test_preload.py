@@ -6,6 +6,7 @@ import re
 import signal
 import subprocess
 import sys
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -23,7 +24,7 @@ from tests.support.app.worker_tasks import (
     mark_and_wait_for,
 )
 from tests.support.helpers import new_job, row, wait_until, worker_config
-from tests.support.workers import FirstProcess, barrier, is_alive, wait_for_mark, wait_for_status
+from tests.support.workers import FirstProcess, FreshWorker, barrier, is_alive, wait_for_mark, wait_for_status
 
 pytestmark = [
     pytest.mark.django_db(transaction=True),
@@ -83,6 +84,17 @@ def project(tmp_path):
     return write
 
 
+@pytest.fixture(params=["--preload", "--preload all"])
+def preload(request):
+    return request.param.split()
+
+
+@pytest.fixture
+def start_worker(start_worker):
+    """The process from which other tests fork their workers would be in the way of an early fork."""
+    return partial(start_worker, kind=FreshWorker)
+
+
 def server_of(worker):
     """The process id of the newest fork server."""
     worker.wait_for_log(r"Fork server \d+ has imported")
@@ -113,12 +125,12 @@ def has_ended(pid):
         return True
 
 
-def test_children_share_one_import_and_otherwise_start_like_fresh_ones(start_worker, project):
+def test_children_share_one_import_and_otherwise_start_like_fresh_ones(start_worker, preload, project):
     environment = project(PROJECT)
     for _ in range(3):
         Job.objects.enqueue(new_job(task_path="store.tasks.describe", args="[]"))
 
-    flags = ("--preload", "--burst", "--concurrency", "1", "--max-jobs", "1")
+    flags = (*preload, "--burst", "--concurrency", "1", "--max-jobs", "1")
     worker = start_worker(*flags, LOGGING_OF_A_PROJECT="1", **environment)
 
     assert worker.wait() == 0
@@ -135,8 +147,8 @@ def test_children_share_one_import_and_otherwise_start_like_fresh_ones(start_wor
 
 
 @pytest.mark.slow
-def test_children_declare_preloaded_schedules(start_worker, project):
-    worker = start_worker("--preload", **project(PROJECT))
+def test_children_declare_preloaded_schedules(start_worker, preload, project):
+    worker = start_worker(*preload, **project(PROJECT))
 
     declaration = wait_until(Declaration.objects.first, "the declaration")
 
@@ -144,8 +156,8 @@ def test_children_declare_preloaded_schedules(start_worker, project):
     assert server_of(worker)
 
 
-def test_the_supervisor_learns_how_a_child_ended_and_reaps_what_it_left(start_worker, tmp_path):
-    worker = start_worker("--preload", "--concurrency", "1")
+def test_the_supervisor_learns_how_a_child_ended_and_reaps_what_it_left(start_worker, preload, tmp_path):
+    worker = start_worker(*preload, "--concurrency", "1")
 
     wait_for_status(end_process_at_once.enqueue(7).id, "failed")
     wait_for_status(leave_orphans.enqueue(3, str(tmp_path)).id, "done")
@@ -155,8 +167,8 @@ def test_the_supervisor_learns_how_a_child_ended_and_reaps_what_it_left(start_wo
     wait_until(lambda: set(worker.children()) == {server_of(worker), worker.child_pid}, "the orphans to be reaped")
 
 
-def test_no_descriptor_is_shared_between_children_or_kept_by_the_server(start_worker):
-    worker = start_worker("--preload", "--processes", "2")
+def test_no_descriptor_is_shared_between_children_or_kept_by_the_server(start_worker, preload):
+    worker = start_worker(*preload, "--processes", "2")
 
     first, second = map(channels_of, wait_for_children(worker, 2))
 
@@ -166,8 +178,8 @@ def test_no_descriptor_is_shared_between_children_or_kept_by_the_server(start_wo
     assert not (first & second or first & server or second & server)
 
 
-def test_children_outlive_the_server_and_another_server_replaces_them(start_worker):
-    worker = start_worker("--preload").wait_ready()
+def test_children_outlive_the_server_and_another_server_replaces_them(start_worker, preload):
+    worker = start_worker(*preload).wait_ready()
     first_server = server_of(worker)
     with barrier(71):
         job = mark_and_wait_for.enqueue("running", 71)
@@ -183,14 +195,15 @@ def test_children_outlive_the_server_and_another_server_replaces_them(start_work
     assert row(int(job.id), "attempts") == (1,)
     assert "died (SIGKILL)" in worker.log
     assert server_of(worker) != first_server
+    assert worker.log.count("imports the project again, because the first one died") == ("all" in preload)
     assert worker.stop() == 0
 
 
 @pytest.mark.parametrize(
     "number", [signal.SIGINT, pytest.param(signal.SIGTERM, marks=pytest.mark.slow)], ids=lambda number: number.name
 )
-def test_a_signal_to_the_whole_group_lets_running_jobs_finish(start_worker, number):
-    worker = start_worker("--preload").wait_ready()
+def test_a_signal_to_the_whole_group_lets_running_jobs_finish(start_worker, preload, number):
+    worker = start_worker(*preload).wait_ready()
     with barrier(72):
         job = mark_and_wait_for.enqueue("running", 72)
         wait_for_mark("running")
@@ -205,8 +218,8 @@ def test_a_signal_to_the_whole_group_lets_running_jobs_finish(start_worker, numb
 
 
 @pytest.mark.slow
-def test_nothing_outlives_a_killed_supervisor(start_worker):
-    worker = start_worker("--preload").wait_ready()
+def test_nothing_outlives_a_killed_supervisor(start_worker, preload):
+    worker = start_worker(*preload).wait_ready()
     processes = [server_of(worker), worker.child_pid]
 
     worker.signal(signal.SIGKILL)
@@ -216,9 +229,9 @@ def test_nothing_outlives_a_killed_supervisor(start_worker):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGTERM, 0), (signal.SIGKILL, -9)], ids=["stopped", "killed"])
-def test_an_import_that_hangs_ends_with_the_supervisor(start_worker, tmp_path, number, code):
+def test_an_import_that_hangs_ends_with_the_supervisor(start_worker, preload, project, tmp_path, number, code):
     marker = tmp_path / "paused"
-    worker = start_worker("--preload", PAUSE_STARTUP=str(marker))
+    worker = start_worker(*preload, **project(f"import time; open({str(marker)!r}, 'w'); time.sleep(999)"))
     wait_until(marker.exists, "the server to pause")
     [server] = worker.children()
 
@@ -229,10 +242,10 @@ def test_an_import_that_hangs_ends_with_the_supervisor(start_worker, tmp_path, n
 
 
 @pytest.mark.slow
-def test_the_supervisor_can_be_pid_1(start_worker):
+def test_the_supervisor_can_be_pid_1(start_worker, preload):
     if subprocess.run([*FirstProcess.command, "true"], capture_output=True).returncode:
         pytest.skip("PID namespaces are not available")
-    worker = start_worker("--preload", kind=FirstProcess)
+    worker = start_worker(*preload, kind=FirstProcess)
 
     kill_own_process.enqueue("killed")
 
@@ -249,13 +262,14 @@ own = connection.get_new_connection(connection.get_connection_params())
 """
 
 
-def test_a_project_with_threads_or_connections_runs_in_fresh_children(start_worker, project):
+def test_a_project_with_threads_or_connections_runs_in_fresh_children(start_worker, preload, project):
     leave_mark.enqueue("ran")
 
-    worker = start_worker("--preload", "--burst", **project(THREAD_AND_CONNECTION))
+    worker = start_worker(*preload, "--burst", **project(THREAD_AND_CONNECTION))
 
     assert worker.wait() == 0
-    [warning] = worker.warnings
+    *fallbacks, warning = worker.warnings
+    assert len(fallbacks) == ("all" in preload)
     assert re.search("Ignoring --preload: .* the thread 'exporter' running and a connection to .* open", warning)
     assert Mark.objects.get().note == "ran"
 

@@ -1,0 +1,183 @@
+"""``runworker --health-port``, as a probe sees it."""
+
+import signal
+import socket
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+import pytest
+from django.core.management import CommandError, call_command, load_command_class
+
+from django_pgqueue.core.parsing import parse_address
+from django_pgqueue.management import probes
+from django_pgqueue.models import Worker
+from django_pgqueue.worker.supervisor import health_port
+from tests.support.helpers import here, wait_until
+from tests.support.probes import free_port, probe
+from tests.support.proxy import Proxy
+from tests.support.roles import worker_role as worker_role
+from tests.support.workers import OFTEN, FreshWorker, PipeControlledJob
+
+with_database = pytest.mark.django_db(transaction=True)
+
+
+@pytest.fixture
+def port():
+    return free_port()
+
+
+@pytest.fixture
+def server(port, clock):
+    with probes.health_port("", port) as server:
+        yield server
+
+
+def statuses(port):
+    return probe(port), probe(port, "/ready")
+
+
+def connect(port):
+    return socket.create_connection(("127.0.0.1", port), timeout=60)
+
+
+def reply_to(client):
+    with suppress(ConnectionError), client.makefile("rb") as reply:
+        return reply.read()
+    return b""
+
+
+def test_the_status_follows_the_supervisors_updates(server, port, clock):
+    assert statuses(port) == (200, 503)
+    server.update(is_ready=True, is_login_rejected=True)
+    assert statuses(port) == (503, 503)
+    server.update(is_ready=True, is_login_rejected=False)
+    clock.now += 119
+    assert statuses(port) == (200, 200)
+    clock.now += 2
+    assert statuses(port) == (503, 503)
+
+
+@pytest.mark.parametrize(
+    ("line", "status", "body"),
+    [
+        (b"GET /?secret HTTP/1.0", 200, b"OK\n"),
+        (b"HEAD / HTTP/1.1", 200, b""),
+        (b"GET /ready?secret=/ HTTP/1.1", 503, b"Service Unavailable\n"),
+        (b"GET /secret HTTP/1.1", 404, b"Not Found\n"),
+        (b"POST / HTTP/1.1", 405, b"Method Not Allowed\n"),
+        (b"\xff secret", 400, b"Bad Request\n"),
+    ],
+)
+def test_a_reply_is_fixed_and_not_logged(server, port, caplog, line, status, body):
+    with connect(port) as client:
+        for part in (line, b"\r\nHost: secret\r\n\r", b"\n"):
+            client.sendall(part)
+            assert probe(port) == 200  # The server has then read that part.
+        reply = reply_to(client)
+
+    assert (int(reply.split()[1]), reply.partition(b"\r\n\r\n")[2]) == (status, body)
+    assert b"secret" not in reply and not caplog.text
+
+
+def test_clients_are_limited_in_number_size_and_time(server, port, clock):
+    with ExitStack() as stack:
+        clients = [stack.enter_context(connect(port)) for _ in range(health_port.MAX_CLIENTS + 1)]
+        oldest, *_, endless, slow = clients
+        assert reply_to(oldest) == b""
+        endless.sendall(b"x" * health_port.MAX_REQUEST_BYTES)
+        assert reply_to(endless) == b""
+        assert probe(port) == 200
+
+        clock.now += health_port.CLIENT_SECONDS
+        slow.sendall(b"G")
+
+        assert {*map(reply_to, clients)} == {b""}
+
+
+def test_without_a_host_it_listens_on_both_families(server, port):
+    hosts = ["127.0.0.1"]
+    with suppress(OSError), socket.create_server(("::1", 0), family=socket.AF_INET6):
+        hosts.append("::1")
+
+    for host in hosts:
+        with probes.health_port(host, other := free_port()):
+            assert probe(port, host=host) == probe(other, host=host) == 200
+
+
+@pytest.mark.parametrize(("text", "host"), [(80, ""), (" :80", ""), ("localhost:80", "localhost"), ("[::1]:80", "::1")])
+def test_addresses(text, host):
+    assert parse_address(text) == (host, 80)
+
+
+@pytest.mark.parametrize("value", [0, "65536", "-1", "$PORT", "localhost", "::1:80", "http://host:80"])
+def test_an_invalid_port_is_refused(value):
+    with pytest.raises(CommandError, match="--health-port must be a port"):
+        call_command("runworker", health_port=value)
+
+
+@pytest.mark.parametrize("length", range(5, 14))
+def test_every_abbreviation_of_the_health_file_works(length):
+    parser = load_command_class("django_pgqueue", "runworker").create_parser("manage.py", "runworker")
+
+    assert parser.parse_args(["--health-file"[:length], "alive"]).health_file == "alive"
+
+
+@with_database
+def test_an_occupied_port_stops_the_command(start_worker, port):
+    with probes.health_port("", port):
+        worker = start_worker("--health-port", str(port), "--preload", "all")
+
+        assert worker.wait() == 1
+    assert f"cannot listen on port {port}" in worker.log and "Traceback" not in worker.log
+
+
+@with_database
+def test_an_outage_and_a_drain_get_no_worker_restarted(start_worker, port):
+    with Proxy.to_database() as proxy:
+        worker = start_worker("--health-port", str(port), DATABASE_URL=proxy.url, **OFTEN)
+        wait_until(lambda: statuses(port) == (200, 200))
+        wait_until(Worker.objects.first).drain()
+        worker.wait_for_log("(?i)drain")
+        proxy.refuse()
+        starting = start_worker("--health-port", str(other := free_port()), DATABASE_URL=proxy.url)
+
+        for each in (worker, starting):
+            each.wait_for_log("not available")
+
+        assert (statuses(port), statuses(other)) == ((200, 200), (200, 503))
+
+
+@with_database
+def test_a_rejected_login_fails_the_probe_except_during_a_shutdown(start_worker, worker_role, port, tmp_path):
+    worker_role.alter("NOLOGIN")
+    worker = start_worker("--health-port", str(port), DATABASE_URL=worker_role.url, **OFTEN)
+    wait_until(lambda: probe(port) == 503)
+    worker_role.alter("LOGIN")
+    wait_until(lambda: statuses(port) == (200, 200) and Worker.objects.exists())
+    PipeControlledJob(tmp_path)
+    worker_role.alter("NOLOGIN")
+    here(
+        "SELECT pg_terminate_backend(pid) FROM pg_stat_activity"
+        " WHERE datname = current_database() AND application_name ~ '^pgqueue maintenance'"
+    )
+    wait_until(lambda: probe(port) == 503)
+
+    worker.signal(signal.SIGTERM)
+
+    wait_until(lambda: statuses(port) == (200, 200))
+
+
+@with_database
+@pytest.mark.linux
+@pytest.mark.parametrize("flags", ["", "--preload", "--preload all"])
+def test_only_the_supervisor_holds_the_port(start_worker, port, tmp_path, flags):
+    worker = start_worker("--health-port", str(port), *flags.split(), kind=FreshWorker)
+    wait_until(lambda: statuses(port) == (200, 200))
+    PipeControlledJob(tmp_path)  # It keeps the child alive.
+    assert not worker.warnings
+
+    worker.signal(signal.SIGKILL)
+    worker.wait()
+
+    with probes.health_port("", port):
+        assert Path(f"/proc/{worker.child_pid}").exists()
