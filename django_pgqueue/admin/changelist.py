@@ -2,7 +2,8 @@
 A job change list that stays fast at any table size, by capping counts and sorting only in index order.
 
 The unfiltered list starts with the longest-running jobs and those that failed in the last 24 hours, followed by the
-newest jobs. Pending and blocked jobs are listed in the order in which they will run.
+newest jobs. Pending and blocked jobs are listed in the order in which they will run. A click on a column sorts only
+the jobs that the list would show anyway.
 
 Counts stop at COUNTED_ROWS. The status tabs count done and blocked jobs among the newest NEWEST_ROWS jobs, and other
 statuses through their partial indexes. A count that may be too low gets a plus sign, or is hidden if it is zero.
@@ -16,7 +17,7 @@ from functools import cached_property
 from typing import Any, NamedTuple, cast
 
 from django.contrib.admin import SimpleListFilter
-from django.contrib.admin.views.main import ALL_VAR, PAGE_VAR, SEARCH_VAR, ChangeList
+from django.contrib.admin.views.main import ALL_VAR, ORDER_VAR, PAGE_VAR, SEARCH_VAR, ChangeList
 from django.core.paginator import EmptyPage, Page, Paginator
 from django.db import connections, models
 from django.db.models.expressions import Combinable
@@ -45,6 +46,7 @@ NEWEST_ROWS = 10_000
 PINNED_ROWS = 15  # per status, leaving room for the newest jobs on the first page
 INDEXED_FILTERS = {"error", "fingerprint", "dependencies_of", "depends_on"}
 EVERYWHERE_VAR = "everywhere"  # query parameter: search all jobs, not only the newest
+SORTED_TABLE = "pgqueue_sorted_table"  # the request's attribute for the paginator's of that name
 
 
 # Without ORDER BY, the planner may choose a sequential scan, expecting early matches at the start of the table, where
@@ -137,7 +139,13 @@ def pinned_job_ids(jobs: models.QuerySet) -> list[int]:
 def access_for(jobs: models.QuerySet, query: Mapping[str, Any]) -> Access:
     """Choose the access path for the request's *query* parameters."""
     status = query.get("status")
-    filters = {name for name, value in query.items() if value} - {"status", PAGE_VAR, ALL_VAR, EVERYWHERE_VAR}
+    filters = {name for name, value in query.items() if value} - {
+        "status",
+        ALL_VAR,
+        EVERYWHERE_VAR,
+        ORDER_VAR,
+        PAGE_VAR,
+    }
     has_index = status in (*INDEXED, Status.BLOCKED, *STATES)
     if (status in (*INDEXED, Status.BLOCKED) and not filters) or (
         status in (Status.PENDING, "due") and filters <= {"queue"}
@@ -168,6 +176,7 @@ class CappedPaginator(Paginator):
     ranges: Sequence[IndexRange] = ()  # if the rows are in several indexes
     last_id: int | None = None  # a scan of one slice ends here instead of at the newest job
     has_partial_matches = False  # a text search, which finds its matches in advance, left out older jobs
+    sorted_table: models.QuerySet | None = None  # all rows, in the order that the user has chosen
 
     @cached_property
     def count(self) -> int:
@@ -182,7 +191,10 @@ class CappedPaginator(Paginator):
 
     def rows(self, first: int, end: int) -> list[Any]:
         """Return the rows at positions *first* to *end* (exclusive), fetched by primary key."""
-        ids = self._ids(end)[first:]
+        if self.sorted_table is None:
+            ids = self._ids(end)[first:]
+        else:
+            ids = slices.first_ids(self.sorted_table.filter(slices.has_id(self._ids(self.limit))), end)[first:]
         positions = {pk: position for position, pk in enumerate(ids)}
         return sorted(self._rows.filter(pk__in=ids), key=lambda row: positions[row.pk])
 
@@ -238,7 +250,7 @@ class CappedPaginator(Paginator):
 
 
 class JobChangeList(ChangeList):
-    """Loads only small arguments and no results, and ignores any ordering requested in the URL."""
+    """Loads only small arguments and no results, and leaves an ordering in the URL to the paginator."""
 
     preserved_filters: str
 
@@ -273,6 +285,21 @@ class JobChangeList(ChangeList):
         is_group_search = self.query.strip().startswith(GROUP_PREFIX)
         return ORDERINGS.get(Status.BLOCKED if is_group_search else self.status, ["-pk"])
 
+    @cached_property
+    def chosen_ordering(self) -> list[models.OrderBy]:
+        """The order of the sortable columns in the URL. Jobs without a value come last."""
+        columns = dict(enumerate(self.list_display))
+        ordering = []
+        for index, direction in self.get_ordering_field_columns().items() if ORDER_VAR in self.params else ():
+            if columns.get(index) in (self.sortable_by or ()) and (field := self.get_ordering_field(columns[index])):
+                ordering.append(_order_by(field, is_reversed=direction == "desc"))
+        return ordering
+
+    def partial_sort(self) -> str:
+        """Return how many jobs were sorted if there may be more, otherwise ""."""
+        is_partial = self.chosen_ordering and self.paginator.count >= self._paginator.limit
+        return format_count(self._paginator.limit) if is_partial else ""
+
     def get_filters_params(self, params: Any = None) -> dict[str, Any]:
         return {name: value for name, value in super().get_filters_params(params).items() if name != EVERYWHERE_VAR}
 
@@ -303,6 +330,8 @@ class JobChangeList(ChangeList):
         return "" if shortest is None else duration_in_words(shortest)
 
     def get_results(self, request: HttpRequest) -> None:
+        if self.chosen_ordering:
+            setattr(request, SORTED_TABLE, self.root_queryset.order_by(*self.chosen_ordering, "-pk"))
         with self._planner_settings():
             super().get_results(request)
         self.page_num = min(self.page_num, self.paginator.num_pages)
@@ -382,6 +411,15 @@ class JobChangeList(ChangeList):
 
     def _active_filters(self) -> list[SimpleListFilter]:
         return [spec for spec in self.filter_specs if isinstance(spec, SimpleListFilter) and spec.value() is not None]
+
+
+def _order_by(field: Any, *, is_reversed: bool) -> models.OrderBy:
+    """Return the order for the *ordering* of a column, in any form that Django accepts."""
+    if isinstance(field, str):
+        field = models.OrderBy(models.F(field.removeprefix("-")), descending=field.startswith("-"))
+    elif not isinstance(field, models.OrderBy):
+        field = field.asc()
+    return models.OrderBy(field.expression, descending=field.descending != is_reversed, nulls_last=True)
 
 
 def _split(jobs: models.QuerySet, ranges: Sequence[IndexRange]) -> list[models.QuerySet]:

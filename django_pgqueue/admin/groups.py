@@ -10,45 +10,30 @@ from django.template.response import TemplateResponse
 from django.utils.translation import gettext
 
 from django_pgqueue.core.formatting import capped, format_count, format_duration
-from django_pgqueue.core.keys import UNLIMITED
+from django_pgqueue.core.keys import Group
+from django_pgqueue.core.overrides import Limits, Override
 from django_pgqueue.core.states import Status
 from django_pgqueue.db.base import fetch
-from django_pgqueue.models import Job
+from django_pgqueue.db.limits.blocked_jobs import live_groups
 from django_pgqueue.models.calls import CALL_COLUMNS, call_of, with_json_text
-from django_pgqueue.models.search import group_search
+from django_pgqueue.models.overrides import read_overrides
+from django_pgqueue.models.search import GROUP_PREFIX, group_search
 from django_pgqueue.models.statuses import index_scans
 
-from . import quotas
+from . import overrides, quotas
 from .job_summary import wait_reason_html
 from .readonly import ReadOnlyAdmin
 
 SHOWN_GROUPS = 25
-LISTED_GROUPS = 1_000  # these are all examined, and then as many more from a sample
-SAMPLE_STRIDE = 100  # the sample contains every group of this many jobs that it passes
 READ_JOBS = 1_000  # per group, to rank it and to find its oldest job
 COUNTED_JOBS = 10_000
 
 # Only the first READ_JOBS of the shown groups are read from the table; the rest comes from the index of groups. The
 # example is the first blocked job that is due, if there is one.
 GROUPS_SQL = """
-WITH RECURSIVE found(name, place) AS (
-    SELECT ''::text, 0
-    UNION ALL
-    SELECT following.lane, place + 1
-      FROM found
-     CROSS JOIN LATERAL (
-            SELECT lane
-              FROM django_pgqueue_job
-             WHERE lane > name AND status IN ('pending', 'blocked', 'running')
-             ORDER BY lane
-            OFFSET CASE WHEN place < %(listed)s THEN 0 ELSE %(stride)s - 1 END
-             LIMIT 1
-         ) AS following
-     WHERE place < 2 * %(listed)s
-), busiest AS MATERIALIZED (
+WITH busiest AS MATERIALIZED (
     SELECT name
-      FROM found
-     WHERE place > 0
+      FROM unnest(%(groups)s::text[]) AS name
      ORDER BY (
             SELECT count(*)
               FROM (
@@ -59,7 +44,7 @@ WITH RECURSIVE found(name, place) AS (
            ) DESC, name
      LIMIT %(shown)s
 )
-SELECT first.example_id, counted.waiting, counted.running, first.oldest, (SELECT max(place) FROM found) >= %(listed)s
+SELECT first.example_id, counted.waiting, counted.running, first.oldest
   FROM busiest
  CROSS JOIN LATERAL (
         SELECT LEAST(count(*) FILTER (WHERE state <> 'running'), %(counted)s) AS waiting,
@@ -96,6 +81,9 @@ class GroupRow(NamedTuple):
     limit: str
     oldest: str
     reason: str
+    form_query: str
+    is_ordered: bool
+    is_paused: bool
 
 
 def view(model_admin: ReadOnlyAdmin, request: HttpRequest) -> HttpResponse:
@@ -103,31 +91,34 @@ def view(model_admin: ReadOnlyAdmin, request: HttpRequest) -> HttpResponse:
         raise PermissionDenied
     if request.method == "POST":
         return quotas.resume(model_admin, request)
-    parameters = {
-        "listed": LISTED_GROUPS,
-        "stride": SAMPLE_STRIDE,
-        "shown": SHOWN_GROUPS,
-        "read": READ_JOBS,
-        "counted": COUNTED_JOBS,
-    }
+    connection = connections[model_admin.database]
     with index_scans(model_admin.database):
-        found = fetch(connections[model_admin.database], GROUPS_SQL, parameters)
+        names, is_sampled = live_groups(connection)
+        parameters = {"groups": names, "shown": SHOWN_GROUPS, "read": READ_JOBS, "counted": COUNTED_JOBS}
+        found = fetch(connection, GROUPS_SQL, parameters)
         examples = model_admin.get_queryset(request).filter(pk__in=[row[0] for row in found], lane__isnull=False)
         jobs = {job.pk: job for job in with_json_text(examples, columns=CALL_COLUMNS)}
         list_url = model_admin.url("changelist")
-        groups = [_row(jobs[job_id], list_url, *counts) for job_id, *counts, _ in found if job_id in jobs]
-    context = {
+        active = read_overrides(connection, [job.lane for job in jobs.values()])
+        groups = [_row(jobs[job_id], active, list_url, *counts) for job_id, *counts in found if job_id in jobs]
+        context = overrides.context(model_admin, request)
+    context |= {
         **model_admin.page_context(request, gettext("Concurrency groups")),
         **quotas.context(model_admin, request),
         "groups": groups,
         "is_truncated": len(found) == SHOWN_GROUPS,
-        "is_sampled": any(row[-1] for row in found),
+        "is_sampled": is_sampled,
     }
     return TemplateResponse(request, "admin/django_pgqueue/job/groups.html", context)
 
 
-def _row(job: Any, list_url: str, waiting: int, running: int, oldest: float | None) -> GroupRow:
+def _row(
+    job: Any, active: dict[str, Override], list_url: str, waiting: int, running: int, oldest: float | None
+) -> GroupRow:
     call = call_of(job)
+    limits = Limits.of(Group(job.lane, job.lane_limit, job.lane_rate, job.lane_seconds))
+    if override := active.get(job.lane):
+        limits = override.limits.applied_to(limits)
     if job.status == Status.BLOCKED:
         reason: str = wait_reason_html(job, call, list_url, with_position=False)
     else:
@@ -137,19 +128,24 @@ def _row(job: Any, list_url: str, waiting: int, running: int, oldest: float | No
         query=urlencode({"q": group_search(job, call)}),
         waiting=format_count(capped(waiting, COUNTED_JOBS)),
         running=format_count(capped(running, COUNTED_JOBS)),
-        limit=_limits(job),
+        limit=_describe(limits, is_ordered=job.lane_limit is None),
         oldest="" if oldest is None else format_duration(oldest),
         reason=reason,
+        form_query=urlencode({"group": group_search(job, call).removeprefix(GROUP_PREFIX)}),
+        is_ordered=job.lane_limit is None,
+        is_paused=limits.max_running == 0,
     )
 
 
-def _limits(job: Job) -> str:
-    limits = []
-    if job.lane_limit is None:
-        limits.append(gettext("1, in order"))
-    elif job.lane_limit != UNLIMITED:
-        limits.append(format_count(job.lane_limit))
-    if job.lane_rate is not None:
-        values = {"count": format_count(job.lane_rate), "time": format_duration(job.lane_seconds or 0)}
-        limits.append(gettext("%(count)s per %(time)s") % values)
-    return "; ".join(limits)
+def _describe(limits: Limits, *, is_ordered: bool) -> str:
+    if limits.max_running == 0:
+        return gettext("paused")
+    parts = []
+    if is_ordered:
+        parts.append(gettext("1, in order"))
+    elif limits.max_running is not None:
+        parts.append(format_count(limits.max_running))
+    if limits.rate is not None:
+        values = {"count": format_count(limits.rate.starts), "time": format_duration(limits.rate.seconds)}
+        parts.append(gettext("%(count)s per %(time)s") % values)
+    return "; ".join(parts)

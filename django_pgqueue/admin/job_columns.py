@@ -3,8 +3,11 @@
 from collections.abc import Iterator
 from datetime import datetime
 from itertools import islice
+from typing import Any
 
 from django.contrib import admin
+from django.db.models import Case, FloatField, Func, When
+from django.db.models.functions import Coalesce, Now
 from django.utils import timezone
 from django.utils.html import format_html, format_html_join
 from django.utils.safestring import SafeString
@@ -26,6 +29,18 @@ SHOWN_ERROR_CHARS = 80
 SHOWN_ARGUMENT_CHARS = 100
 SHOWN_METADATA_KEYS = 3
 SHOWN_METADATA_CHARS = 40
+
+
+def _seconds(time: Any) -> Func:
+    """Before PostgreSQL 17, subtracting an infinite timestamp is an error."""
+    return Func(time, template="date_part('epoch', %(expressions)s)", output_field=FloatField())
+
+
+# The values of the columns, for sorting.
+STATUS_TIME = Case(*(When(status=status, then=name) for status, name in STATUS_TIME_FIELDS.items()))
+RUN_TIME = Case(
+    When(status__in=job_summary.HAVE_RUN_TIME, then=_seconds(Coalesce("finished_at", Now())) - _seconds("claimed_at"))
+)
 
 
 class JobColumnsAdmin(ReadOnlyAdmin):
@@ -50,17 +65,17 @@ class JobColumnsAdmin(ReadOnlyAdmin):
         label, progress = status_html(job, _now(job)), job_summary.progress_html(job, _call(job), is_short=True)
         return format_html("{} {}", label, progress) if progress else label
 
-    @admin.display(description=_("when"), empty_value="")
+    @admin.display(description=_("when"), ordering=STATUS_TIME, empty_value="")
     def when(self, job: Job) -> str | None:
         """When the job is due, was started or finished, depending on its status."""
         timestamp = getattr(job, STATUS_TIME_FIELDS[job.status])
         return timestamp and relative_time(timestamp, _now(job))
 
-    @admin.display(description=_("duration"), empty_value="")
+    @admin.display(description=_("duration"), ordering=RUN_TIME, empty_value="")
     def running_time(self, job: Job) -> str:
         return job_summary.run_time(job, _now(job))
 
-    @admin.display(description=_("attempts"))
+    @admin.display(description=_("attempts"), ordering="attempts")
     def attempts_used(self, job: Job) -> str:
         return gettext("%(attempts)d of %(max_attempts)d") % {
             "attempts": job.attempts,

@@ -24,6 +24,7 @@ from django_pgqueue.monitoring.wait_reasons import queue_position, task_pause, w
 from .display import duration_in_words, relative_time, seconds_between
 
 SHOWN_MESSAGE_CHARS = 200
+HAVE_RUN_TIME = (Status.RUNNING, Status.DONE, Status.FAILED)
 
 
 def summary_html(job: Job, call: Call, error_class: str, now: datetime, list_url: str, site_name: str) -> SafeString:
@@ -107,7 +108,7 @@ def job_link(list_url: str, job_id: int, text: Any = None) -> SafeString:
 
 def run_time(job: Job, now: datetime) -> str:
     """Return how long the running or final attempt of *job* has taken, or "" if it has none."""
-    if job.claimed_at is None or job.status not in (Status.RUNNING, Status.DONE, Status.FAILED):
+    if job.claimed_at is None or job.status not in HAVE_RUN_TIME:
         return ""
     return format_duration(seconds_between(job.claimed_at, job.finished_at or now))
 

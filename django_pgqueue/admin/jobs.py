@@ -8,7 +8,7 @@ the actions in `admin.actions`.
 from typing import Any
 
 from django.contrib import admin, messages
-from django.contrib.admin.views.main import PAGE_VAR, SEARCH_VAR, ChangeList
+from django.contrib.admin.views.main import ORDER_VAR, PAGE_VAR, SEARCH_VAR, ChangeList
 from django.core.exceptions import PermissionDenied, ValidationError
 from django.core.paginator import Paginator
 from django.db import connections, models
@@ -35,6 +35,7 @@ from . import (
     groups,
     job_detail,
     job_summary,
+    overrides,
     paused_queues,
     paused_tasks,
     task_stats,
@@ -42,7 +43,7 @@ from . import (
 )
 from .action_labels import ACTIONS, CANCEL, DISCARD, HOLD, MOVE, REQUEUE, RESCHEDULE, RUN_NOW, TOO_MANY_MATCHES, UNHOLD
 from .actions import JobActionsAdmin, selects_across
-from .changelist import EVERYWHERE_VAR, Access, CappedPaginator, JobChangeList, access_for, pinned_job_ids
+from .changelist import EVERYWHERE_VAR, SORTED_TABLE, Access, CappedPaginator, JobChangeList, access_for, pinned_job_ids
 from .display import status_html
 from .job_columns import JobColumnsAdmin
 
@@ -77,7 +78,7 @@ class JobAdmin(JobActionsAdmin, JobColumnsAdmin):
     paginator = CappedPaginator
     search_fields = ("=id", "=task_path", "=job_key")  # enables the search box; see get_search_results()
     search_help_text = _("An argument (123 or order_id:123), a job (#42), a task, a key or an error.")
-    sortable_by = ()
+    sortable_by = ("when", "running_time", "attempts_used", "priority")
     fieldsets = ()  # the template shows the job; those of a subclass follow it
     readonly_fields = (
         "status_label",
@@ -96,6 +97,8 @@ class JobAdmin(JobActionsAdmin, JobColumnsAdmin):
             self._path("tasks/pause/", lambda request: paused_tasks.pause_view(self, request), "pause_task"),
             self._path("tasks/resume/", lambda request: paused_tasks.resume_view(self, request), "resume_task"),
             self._path("groups/", lambda request: groups.view(self, request), "groups"),
+            self._path("groups/override/", lambda request: overrides.override_view(self, request), "override_limit"),
+            self._path("groups/reset/", lambda request: overrides.reset_view(self, request), "reset_limit"),
             self._path("<int:job_id>/stack/", self.stack_view, "stack", "stack_view"),
             *super().get_urls(),
         ]
@@ -132,8 +135,9 @@ class JobAdmin(JobActionsAdmin, JobColumnsAdmin):
         if queryset.model is not self.model:  # the job's history, which may not be stored in PostgreSQL
             return Paginator(queryset, *args, **kwargs)
         paginator: Any = super().get_paginator(request, queryset, *args, **kwargs)
+        paginator.sorted_table = getattr(request, SORTED_TABLE, None)
         paginator.last_id = getattr(request, filters.LAST_ID, None)
-        if not set(request.GET) - {PAGE_VAR, EVERYWHERE_VAR}:
+        if not set(request.GET) - {ORDER_VAR, PAGE_VAR, EVERYWHERE_VAR}:
             paginator.pinned_ids = pinned_job_ids(queryset)
         if matches := getattr(request, MATCHES, None):
             paginator.has_partial_matches = matches.is_partial

@@ -28,9 +28,20 @@ NO_PRIVILEGE = _(
 )
 
 
+class PeriodField(forms.CharField):
+    """How long a pause or an override lasts, in seconds, or ``None`` if it has no end."""
+
+    def clean(self, value: Any) -> float | None:
+        text = super().clean(value)
+        try:
+            return parse_duration(text, gettext("The period"), minimum=1) if text else None
+        except ValueError as error:
+            raise forms.ValidationError(str(error)) from None
+
+
 class PauseTaskForm(forms.Form):
     task = forms.CharField(label=_("Task"), widget=TaskInput({"class": "pgqueue-code"}))
-    duration = forms.CharField(
+    duration = PeriodField(
         label=_("Duration"),
         required=False,
         help_text=_("Such as 30m or 2h. Leave empty to pause the task until it is resumed."),
@@ -44,13 +55,6 @@ class PauseTaskForm(forms.Form):
     def clean_task(self) -> str:
         try:
             return path_to_pause(self.cleaned_data["task"], self._database)
-        except ValueError as error:
-            raise forms.ValidationError(str(error)) from None
-
-    def clean_duration(self) -> float | None:
-        text = self.cleaned_data["duration"]
-        try:
-            return parse_duration(text, gettext("The period"), minimum=1) if text else None
         except ValueError as error:
             raise forms.ValidationError(str(error)) from None
 

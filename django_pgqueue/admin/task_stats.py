@@ -1,5 +1,6 @@
-"""The Tasks page: how often each task ran and failed, and how long its jobs waited and ran."""
+"""The Tasks page: each task's backlog, how often it ran and failed, and how long its jobs waited and ran."""
 
+from collections import Counter
 from collections.abc import Callable
 from typing import Any, NamedTuple
 from urllib.parse import urlencode
@@ -16,8 +17,10 @@ from django.utils.translation import gettext_lazy as _
 from django_pgqueue import registry
 from django_pgqueue.core.counters import OTHERS, Counts
 from django_pgqueue.core.formatting import HOUR, format_count, format_duration, format_quantile
+from django_pgqueue.db.backlog import Backlog
 from django_pgqueue.db.base import is_lock_conflict
-from django_pgqueue.models.stats import TaskSummary, read_tasks
+from django_pgqueue.models.stats import TaskSummary
+from django_pgqueue.monitoring.tasks import read_tasks_and_backlog
 from django_pgqueue.problems.detection import locked_tables, read_transaction
 
 from . import charts, paused_tasks
@@ -45,6 +48,7 @@ def _format_rate(rate: float) -> str:
     return gettext("%(number)s%%") % {"number": number_format(f"{round(percent, 1):g}")}
 
 
+BACKLOG_LABELS = {"due": _("Due"), "limited": _("Limited"), "retrying": _("Retrying"), "running": _("Running")}
 COLUMNS = {
     "attempts": Column(_("Attempts"), lambda counts: counts.attempts, format_count),
     "failure_rate": Column(_("Failure rate"), lambda counts: counts.failure_rate, _format_rate),
@@ -72,6 +76,7 @@ class Cell(NamedTuple):
     label: Any
     text: str
     is_zero: bool
+    query: str = ""  # of the job list
 
 
 class TaskRow(NamedTuple):
@@ -90,26 +95,30 @@ def view(model_admin: ReadOnlyAdmin, request: HttpRequest) -> HttpResponse:
     since = request.GET.get("since", "")
     since = since if since in TREND_PARTS else DEFAULT_PERIOD
     order = request.GET.get("o", "")
-    order = order if order.removeprefix("-") in ("task", *COLUMNS) else DEFAULT_ORDER
+    order = order if order.removeprefix("-") in ("task", *BACKLOG_LABELS, *COLUMNS) else DEFAULT_ORDER
     context = model_admin.page_context(request, gettext("Tasks"))
     try:
-        with read_transaction(model_admin.database) as connection:
+        with read_transaction(model_admin.database):
             hours = int(TimeFilter.periods[since].length.total_seconds() // HOUR)
-            tasks = read_tasks(connection, hours, TREND_PARTS[since])
+            tasks, backlog = read_tasks_and_backlog(model_admin.database, hours, TREND_PARTS[since])
             context |= paused_tasks.context(model_admin, request)
     except OperationalError as error:
         if not is_lock_conflict(error):
             raise
-        tasks, context["problem"] = [], locked_tables(model_admin.database)
+        tasks, backlog, context["problem"] = [], Backlog(Counter(), []), locked_tables(model_admin.database)
     columns = [name for name in COLUMNS if name not in RARE or any(getattr(task.counts, name) for task in tasks)]
+    tasks, unfinished = _sorted(tasks, backlog, order), backlog.task_paths
+    # A task that fills the queue may have no attempts yet, and would then be cut off.
+    shown = tasks[:SHOWN_TASKS] + [task for task in tasks[SHOWN_TASKS:] if task.task_path in unfinished][:SHOWN_TASKS]
     context |= {
         "periods": [
             (TimeFilter.periods[name].label, urlencode({"since": name, "o": order}), name == since)
             for name in TREND_PARTS
         ],
-        "headings": [_heading(name, since, order) for name in ("task", *columns)],
-        "tasks": [_row(task, columns) for task in _sorted(tasks, order)[:SHOWN_TASKS]],
-        "is_truncated": len(tasks) > SHOWN_TASKS,
+        "headings": [_heading(name, since, order) for name in ("task", *BACKLOG_LABELS, *columns)],
+        "tasks": [_row(task, backlog, columns) for task in shown],
+        "is_truncated": len(tasks) > len(shown),
+        "has_lower_bounds": bool(backlog.lower_bounds),
     }
     return TemplateResponse(request, "admin/django_pgqueue/job/task_stats.html", context)
 
@@ -118,21 +127,27 @@ def _heading(name: str, since: str, order: str) -> Heading:
     """The first click sorts names from A to Z, and numbers from the highest."""
     first, second = (name, f"-{name}") if name == "task" else (f"-{name}", name)
     return Heading(
-        label=gettext("Task") if name == "task" else COLUMNS[name].label,
+        label=gettext("Task") if name == "task" else BACKLOG_LABELS.get(name) or COLUMNS[name].label,
         query=urlencode({"since": since, "o": second if order == first else first}),
         sort={name: "ascending", f"-{name}": "descending"}.get(order, ""),
     )
 
 
-def _sorted(tasks: list[TaskSummary], order: str) -> list[TaskSummary]:
+def _sorted(tasks: list[TaskSummary], backlog: Backlog, order: str) -> list[TaskSummary]:
     name, is_descending = order.removeprefix("-"), order.startswith("-")
     if name == "task":
         return sorted(tasks, key=lambda task: registry.name_of(task.task_path), reverse=is_descending)
+    if name in BACKLOG_LABELS:
+        return sorted(tasks, key=lambda task: backlog.counts[task.task_path, name], reverse=is_descending)
     return sorted(tasks, key=lambda task: COLUMNS[name].value(task.counts) or 0, reverse=is_descending)
 
 
-def _row(task: TaskSummary, columns: list[str]) -> TaskRow:
+def _row(task: TaskSummary, backlog: Backlog, columns: list[str]) -> TaskRow:
     cells = []
+    for state, count in backlog.of(task.task_path).items():
+        may_have_jobs = (count or state in backlog.lower_bounds) and task.task_path != OTHERS
+        query = urlencode({"task": task.task_path, "status": state}) if may_have_jobs else ""
+        cells.append(Cell(state, BACKLOG_LABELS[state], format_count(count), is_zero=not count, query=query))
     for name in columns:
         column = COLUMNS[name]
         value = column.value(task.counts)

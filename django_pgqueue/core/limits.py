@@ -10,6 +10,8 @@ this module is the pure decision. A job is admitted if both of these hold:
 - Rate: the starts in the last period plus the admitted jobs that have not started are fewer than the rate. This is a
   sliding window. Each start leaves a row that is due when its period ends, which triggers the next admission check.
 
+An operator's *override* replaces the limit or the rate of all jobs in a group.
+
 Free capacity goes to the waiting jobs by priority and position, whether or not they were admitted earlier. Until a job
 is claimed, a more urgent job can displace it.
 
@@ -26,6 +28,7 @@ from typing import NamedTuple
 # Values that distinguish the kinds of `LaneCall`. They are stored, and also written in the released files in sql/.
 FIRST_RANK = -32_768  # a rank is a negated priority; this one sorts before every job
 LAST_RANK = 32_768  # after every job
+OVERRIDE_RANK = FIRST_RANK - 1  # an override has begun or ended, so the unclaimed jobs must be admitted anew
 FAR_FUTURE = "9000-01-01"  # a check that is due later than this is never run
 
 OFFER_SECONDS = 1.0  # how long a queue has to accept an offer
@@ -70,6 +73,7 @@ class GroupState:
     - *starts*: how many starts count against the rate.
     - *recent_starts*: the same count by period, for periods shorter than the one that a start was recorded with.
     - *truncated*: the queues that may have more waiting jobs than were read.
+    - *max_running*, *starts_per_second*: the values of an override, if it has them.
     """
 
     name: str
@@ -81,6 +85,8 @@ class GroupState:
     recent_starts: Mapping[float, int] = field(default_factory=dict)
     offers: Sequence[Offer] = ()
     truncated: Sequence[str] = ()
+    max_running: int | None = None
+    starts_per_second: float | None = None
 
 
 class Decision(NamedTuple):
@@ -131,11 +137,18 @@ def _covers(offer: Offer, job: Candidate) -> bool:
 
 def _fits(group: GroupState, job: Candidate, ahead: int, min_limit: float) -> bool:
     """Return whether *job* fits behind *ahead* chosen jobs whose lowest limit is *min_limit*."""
-    if group.taken + ahead >= min(min_limit, job.limit or 1):
+    limit = min(min_limit, job.limit or 1) if group.max_running is None else group.max_running
+    if group.taken + ahead >= limit:
         return False
     if job.rate is None or job.seconds is None:
         return True
-    return group.recent_starts.get(job.seconds, group.starts) + group.unstarted + ahead < job.rate
+    rate = job.rate if group.starts_per_second is None else starts_within(job.seconds, group.starts_per_second)
+    return group.recent_starts.get(job.seconds, group.starts) + group.unstarted + ahead < rate
+
+
+def starts_within(seconds: float, starts_per_second: float) -> int:
+    """Return an override's rate for a job whose period lasts *seconds*. A deploy may have changed that period."""
+    return max(int(seconds * starts_per_second + 1e-6), 1)  # The sum allows for rounding errors.
 
 
 def _new_offers(group: GroupState, chosen: Sequence[Candidate], rest: Sequence[Candidate]) -> dict[str, int]:

@@ -19,15 +19,16 @@ class LaneCall(models.Model):
     """
     A request for an admission check at *due_at*. The worker that runs the check deletes the row.
 
-    There are six kinds, which share a table because workers of earlier releases read them there. `core.limits` defines
-    the constants.
+    There are seven kinds. They share a table because workers of earlier releases read them there, and their roles have
+    no grant for another. `core.limits` defines the constants.
 
-        a check of a group     *rank* and *job_id* are the position of a job that joined, or *rank* is LAST_RANK
+        a check of a group     *rank* and *job_id* are the position of a job that joined, or *rank* is a constant
         a start                *is_start*; counts toward the group's rate limit until it is due
         reserved capacity      has a *claim_version*; its job was cancelled or deleted while it ran
         a stopped group        has a *claim_version* and is due after FAR_FUTURE; its job failed with on_failure="wait"
         a deferred call        *lane* is `db.deferred_calls.PREFIX` and the call's id
         dependency checks      *lane* is `db.dependencies.checks.GROUP`
+        an override            has an *override*; its limits apply until it is due; see `db.limits.overrides`
     """
 
     id = models.UUIDField(_("id"), primary_key=True, db_default=RandomUUID())
@@ -38,6 +39,9 @@ class LaneCall(models.Model):
     claim_version = models.IntegerField(_("claim version"), null=True, blank=True)
     rank = models.IntegerField(_("rank"), db_default=LAST_RANK)
     job_id = models.BigIntegerField(_("job"), db_default=0)
+    max_running = models.SmallIntegerField(_("max running"), null=True, blank=True)
+    starts_per_second = models.FloatField(_("starts per second"), null=True, blank=True)
+    override = models.JSONField(_("override"), null=True, blank=True)
 
     objects = QueueQuerySet.as_manager()
 
@@ -59,6 +63,7 @@ class LaneCall(models.Model):
                 name="pgqueue_lanecall_job",
                 condition=models.Q(is_start=True) | models.Q(claim_version__isnull=False),
             ),
+            models.Index(fields=["lane"], name="pgqueue_lanecall_override", condition=models.Q(override__isnull=False)),
         ]
 
     def __str__(self) -> str:

@@ -79,10 +79,10 @@ def index_ranges(name: str, using: str) -> list[IndexRange]:
             attempts = Q(attempts=0) if name == "scheduled" else Q(attempts__gt=0)
             return [each.where(attempts, available_at__gt=Now()) for each in (PENDING, DEPENDENT, IN_GROUP)]
         case "due":
-            ready = _ready_ids(using)
+            ready = ready_ids(using)
             return [PENDING.where(IS_DUE), *([IndexRange(has_id(ready) & Q(status=Status.BLOCKED))] if ready else [])]
         case "limited":
-            return [IN_GROUP.where(IS_DUE, ~has_id(_ready_ids(using)))]
+            return [IN_GROUP.where(IS_DUE, ~has_id(ready_ids(using)))]
         case "dependencies":
             return [DEPENDENT.where(IS_DUE)]
         case "expired":
@@ -117,7 +117,7 @@ def index_scans(using: str) -> Iterator[None]:
         transaction.set_rollback(True, using)  # SET LOCAL would otherwise last for the caller's transaction
 
 
-def _ready_ids(using: str) -> list[int]:
+def ready_ids(using: str) -> list[int]:
     """Return the blocked jobs that are waiting only for a worker, because their group has room for them."""
     with index_scans(using):
         return [job_id for (job_id,) in fetch(connections[using], _ready_sql(), {})]
@@ -126,5 +126,5 @@ def _ready_ids(using: str) -> list[int]:
 @cache
 def _ready_sql() -> str:
     # pgqueue_blocked_jobs() returns only counts. Running its own text keeps the lists equal to the statistics.
-    text = sql.read("views_3")
+    text = sql.read("blocked_jobs_1")
     return f"{text[text.index('WITH change AS') : text.index(', in_line AS')]} SELECT id FROM judged WHERE is_ready"

@@ -6,7 +6,7 @@ check carries the message and remedy from `problems`.
 
     database   The database is reachable and has the tables.
     paused     Lists a paused queue. It always passes, and the queue's jobs do not count as waiting.
-               The check ``paused_task`` lists a paused task in the same way.
+               The checks ``paused_task``, ``paused_group`` and ``limit_override`` list those in the same way.
     workers    Every queue has a live worker.
     loops      The control loops of all live workers are running.
     jobs       No job has waited too long, has an unknown task, is held up by stuck slots or an outage, or has a
@@ -25,6 +25,7 @@ from queue import Empty, SimpleQueue
 from typing import NamedTuple
 
 import psycopg
+from django.utils import translation
 
 from django_pgqueue.core.formatting import capped, format_count, format_duration
 from django_pgqueue.db import health, paused_tasks
@@ -39,6 +40,7 @@ from django_pgqueue.problems.facts import NO_JOBS, JobFacts
 from django_pgqueue.problems.jobs import failing_schedule
 from django_pgqueue.problems.locks import describe_session
 from django_pgqueue.problems.maintenance import MaintenanceFacts, failing_routines, overdue_work
+from django_pgqueue.problems.overrides import overridden_limits
 from django_pgqueue.problems.problem import Problem, Severity, incomplete_check
 from django_pgqueue.problems.scope import MAX_WAIT_SECONDS as MAX_WAIT_SECONDS
 from django_pgqueue.problems.scope import Scope as Scope
@@ -76,15 +78,19 @@ class _Facts(NamedTuple):
     maintenance: MaintenanceFacts = MaintenanceFacts()
     schedules: list[health.FailingSchedule] = []
     task_pauses: list[paused_tasks.PausedTask] = []
+    overrides: list[Problem] = []
 
 
 def run_checks(scope: Scope) -> list[Check]:
     """Run the checks within DEADLINE_SECONDS. If the database is unavailable, return only that check."""
     results: SimpleQueue[_Facts | BaseException] = SimpleQueue()
 
+    language = translation.get_language()
+
     def read_in_thread() -> None:
         try:
-            results.put(_read(scope))
+            with translation.override(language):
+                results.put(_read(scope))
         except BaseException as error:  # re-raised in the calling thread
             results.put(error)
 
@@ -96,7 +102,7 @@ def run_checks(scope: Scope) -> list[Check]:
         return [Check("database", False, f"The database did not respond within {DEADLINE_SECONDS:.0f} s.")]
     if isinstance(found, BaseException):
         raise found
-    return list(_checks(scope, found))  # in this thread, because the active language is thread-local
+    return list(_checks(scope, found))
 
 
 def _read(scope: Scope) -> _Facts:
@@ -127,6 +133,7 @@ def _read(scope: Scope) -> _Facts:
                     maintenance=maintenance,
                     schedules=schedules,
                     task_pauses=paused_tasks.pauses(connection),
+                    overrides=list(overridden_limits(connection, scope.backend)),
                 )
         except psycopg.Error as error:
             return _Facts(None, workers, active_pauses, error, _locked_by(session, error))
@@ -171,6 +178,8 @@ def _checks(scope: Scope, facts: _Facts) -> Iterator[Check]:
             yield Check("paused", True, f"The queue {pause}.")
     for task_pause in facts.task_pauses:
         yield Check("paused_task", True, f"The task {task_pause}.")
+    for notice in facts.overrides:
+        yield Check(notice.kind, True, notice.text)
     jobs = facts.jobs if isinstance(facts.jobs, JobFacts) else NO_JOBS
     found = list(queue_problems(scope, facts.workers, jobs))
     yield _check("workers", found, _workers_message(scope, facts.workers))

@@ -15,6 +15,7 @@ from django_pgqueue.core import conf
 from django_pgqueue.core.backends import our_backends
 from django_pgqueue.core.counters import BUCKET_BOUNDS, MAX_TASKS, Counts, Histogram
 from django_pgqueue.db import health, paused_tasks, statistics
+from django_pgqueue.db.limits import overrides
 from django_pgqueue.models import Job, Schedule
 from django_pgqueue.models.databases import jobs_database
 from django_pgqueue.models.stats import QueueStats, empty_queue
@@ -69,10 +70,13 @@ class StatsCollector:
                     counted.setdefault(labels, Counts())
             maintenance = list(_maintenance(connection))
             paused = _paused_tasks(connection)
+            overridden, paused_groups = overrides.count(connection)
         yield from _gauges(sorted(queues, key=_urgency)[:MAX_QUEUES])
         yield from _counters(counted)
         yield from maintenance
         yield paused
+        yield GaugeMetricFamily("pgqueue_limit_overrides", "Groups with an overridden limit or a pause.", overridden)
+        yield GaugeMetricFamily("pgqueue_paused_groups", "Groups that an operator has paused.", paused_groups)
 
 
 def _maintenance(connection: BaseDatabaseWrapper) -> Iterator[Metric]:

@@ -7,6 +7,8 @@ from django.utils import timezone
 from django.utils.translation import gettext, ngettext
 
 from django_pgqueue.core.formatting import format_count, format_duration
+from django_pgqueue.core.keys import UNLIMITED, Group
+from django_pgqueue.core.overrides import Limits
 from django_pgqueue.core.states import Status
 from django_pgqueue.db import paused_tasks
 from django_pgqueue.db.limits import blocked_jobs
@@ -14,6 +16,8 @@ from django_pgqueue.models import DeferredCall, Job
 from django_pgqueue.models.calls import call_of
 from django_pgqueue.models.dependencies import dependency_counts, waits_for_dependencies
 from django_pgqueue.models.effects import holding_effect
+from django_pgqueue.models.overrides import read_overrides
+from django_pgqueue.problems.overrides import describe_override
 from django_pgqueue.problems.tasks import describe_pause
 
 
@@ -35,26 +39,38 @@ def wait_reason(job: Job) -> Message | None:
         return _dependency_progress(job)
     if job.status != Status.BLOCKED or job.lane is None:
         return None
-    key = call_of(job).scrub(job.lane.partition(":")[2])
+    declared = Limits.of(Group(job.lane, job.lane_limit, job.lane_rate, job.lane_seconds))
+    override = read_overrides(connections[job._state.db or "default"], [job.lane]).get(job.lane)
+    if override is None:
+        return _reason_in_group(job, job.lane, declared)
+    reason = _reason_in_group(job, job.lane, override.limits.applied_to(declared))
+    override = override._replace(group=call_of(job).scrub(override.group))
+    return Message(reason.template + " {override}", {**reason.values, "override": describe_override(override)})
+
+
+def _reason_in_group(job: Job, group: str, limits: Limits) -> Message:
+    key = call_of(job).scrub(group.partition(":")[2])
     if (due_in := (job.available_at - timezone.now()).total_seconds()) > 0:
         return Message(gettext("Due in {time}."), {"time": format_duration(due_in)})
+    if limits.max_running == 0:
+        return Message(gettext("Waiting for “{key}” to be resumed."), {"key": key})
     connection = connections[job._state.db or "default"]
-    holder = blocked_jobs.holder_of(connection, job.lane)
+    holder = blocked_jobs.holder_of(connection, group)
     if holder is not None and holder.status == Status.FAILED:
         text = gettext("Waiting for failed job {job} of “{key}” to be requeued or discarded.")
         return Message(text, {"job": holder.id, "key": key})
     if holder is not None and holder.status == Status.HELD:
         text = gettext("Waiting for job {job} of “{key}”, which is held until its effect is resolved.")
         return Message(text, {"job": holder.id, "key": key})
-    if holder is not None and holder.holders >= (job.lane_limit or 1):
+    capacity = (limits.max_running or UNLIMITED) - (holder.holders if holder else 0)
+    if holder is not None and capacity <= 0:
         return _blocked_by(holder, key)
-    capacity = (job.lane_limit or 1) - (holder.holders if holder else 0)
-    if job.lane_rate is not None:
-        starts, seconds = blocked_jobs.starts_in(connection, job.lane, job.lane_seconds)
-        if seconds is not None and starts >= job.lane_rate:
+    if limits.rate is not None:
+        starts, seconds = blocked_jobs.starts_in(connection, group, limits.rate.seconds)
+        if seconds is not None and starts >= limits.rate.starts:
             text = gettext("Waiting for the rate limit of “{key}”. The next job can start in {time}.")
             return Message(text, {"key": key, "time": format_duration(seconds or 0)})
-        capacity = min(capacity, job.lane_rate - starts)
+        capacity = min(capacity, limits.rate.starts - starts)
     if _count_ahead(job) < min(capacity, blocked_jobs.COUNTED_JOBS):
         return Message(gettext("Waiting for a worker; “{key}” has free capacity."), {"key": key})
     return Message(gettext("Waiting for earlier jobs of “{key}”."), {"key": key})

@@ -20,7 +20,7 @@ from django_pgqueue.models.databases import jobs_database
 from django_pgqueue.models.pauses import unacknowledged_workers
 from django_pgqueue.models.schedules import SETUP_REMEDY, with_setup_errors
 
-from . import blocked_jobs, jobs, locks, maintenance, releases, tasks, workers
+from . import blocked_jobs, jobs, locks, maintenance, overrides, releases, tasks, workers
 from .facts import HUNG_AFTER_SECONDS, JobFacts
 from .problem import Problem, Severity, incomplete_check
 from .scope import Scope, schedule_tolerance, serves
@@ -83,6 +83,8 @@ def _run_checks(connection: Connection, alias: str, counted: Mapping[str, int]) 
     ]
     backend_alias = next((backend.alias for backend in our_backends() if backend.uses_database(alias)), "default")
     found += _paused_tasks(connection, alias, backend_alias)
+    if notices := list(overrides.overridden_limits(connection, backend_alias)):
+        found += [*notices, *overrides.ignoring_workers(alias)]
     if not reported and health.is_unused(connection):
         return found if unusable else [*found, workers.first_steps()]
     all_live: list[health.ReportedWorker] = []
@@ -133,9 +135,14 @@ def _run_checks(connection: Connection, alias: str, counted: Mapping[str, int]) 
     if unchecked:
         found.append(incomplete_check(list(dict.fromkeys(unchecked))))
     elif all(problem.severity == Severity.INFO for problem in found):
-        is_paused = any(problem.kind == "paused_task" for problem in found)
-        found.append(tasks.only_paused() if is_paused else workers.no_problems(all_live))
+        found.append(_all_well({problem.kind for problem in found}, all_live))
     return found
+
+
+def _all_well(kinds: set[str], live: list[health.ReportedWorker]) -> Problem:
+    if "paused_task" in kinds:
+        return tasks.only_paused()
+    return overrides.only_paused() if "paused_group" in kinds else workers.no_problems(live)
 
 
 def queue_problems(scope: Scope, live: list[health.ReportedWorker], facts: JobFacts) -> Iterator[Problem]:

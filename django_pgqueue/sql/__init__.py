@@ -20,6 +20,7 @@ CURRENT = (
     "pruning_1",
     "schedules_1",
     "views_3",
+    "blocked_jobs_1",
     "cancelled_view_1",
 )
 

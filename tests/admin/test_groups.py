@@ -36,7 +36,9 @@ def test_groups_show_their_counts_limits_and_reasons(viewer):
 
 
 def test_a_large_group_is_found_among_many_small_ones(viewer, monkeypatch):
-    for name, value in {"LISTED_GROUPS": 5, "SAMPLE_STRIDE": 10, "SHOWN_GROUPS": 2, "COUNTED_JOBS": 8}.items():
+    monkeypatch.setattr("django_pgqueue.db.limits.blocked_jobs.LISTED_GROUPS", 5)
+    monkeypatch.setattr("django_pgqueue.db.limits.blocked_jobs.SAMPLE_STRIDE", 10)
+    for name, value in {"SHOWN_GROUPS": 2, "COUNTED_JOBS": 8}.items():
         monkeypatch.setattr(groups, name, value)
     lanes = [*(f"order:a{number}" for number in range(30)), *["order:z"] * 10]
     Job.objects.bulk_create(new_job("blocked", lane=lane) for lane in lanes)

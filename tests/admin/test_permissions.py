@@ -18,6 +18,7 @@ from django_pgqueue.admin import JobAdmin
 from django_pgqueue.admin.actions import ACTIONS_ARE_ON_PAGES
 from django_pgqueue.models import Effect, Job, Pause, QuotaState, TaskPause
 from django_pgqueue.models.tables import queue_models
+from django_pgqueue.overrides import override_limit
 from tests.support.admin_pages import make_failed_dependencies, make_job, run_page_action
 from tests.support.app.tasks import nothing
 from tests.support.helpers import here
@@ -73,6 +74,8 @@ CHANGES = {
     "job_reschedule": Change("expedite_job hold_job", job("pending"), {"when": "2h"}),
     "job_pause_task": Change("pause_queue", job("pending"), {"task": nothing.module_path}),
     "job_resume_task": Change("pause_queue", lambda: TaskPause.objects.create(task_path="a.b"), {"task": "a.b"}),
+    "job_override_limit": Change("pause_queue", job("pending"), {"group": "limit:a", "max_running": 0}),
+    "job_reset_limit": Change("pause_queue", lambda: override_limit("limit:a", max_running=0), {"group": "limit:a"}),
     "job_cancel": Change("cancel_job", job("pending")),
     "job_discard": Change("discard_job", job("failed")),
     "job_groups": Change("pause_queue", make_paused_quota, {"quota": 1}),

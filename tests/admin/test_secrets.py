@@ -123,6 +123,9 @@ def test_no_command_shows_a_secret(planted, pgqueue):
     failed, blocked = planted["failed"].pk, planted["blocked"].pk
     actions = ["requeue", "run-now", "run-again", "hold", "unhold", "start-anyway", "cancel", "discard"]
     calls = [
+        ["limit", f"#{blocked}", "--max-running", "0", "--note", SECRET],
+        ["limit"],
+        ["limit", "--json"],
         *(["show", job.pk] for job in planted.values()),
         *([name] for name in ("list", "stats", "doctor", "schedules", "effects", "workers", "pause")),
         *([name, "--all", "--dry-run"] for name in actions),

@@ -46,6 +46,7 @@ def test_a_row_has_counts_rates_and_percentiles(viewer):
         "Failure rate": "15%",
         "Failed jobs": "1",
         "Expired": "4",
+        **dict.fromkeys(["Due", "Limited", "Retrying", "Running"], "0"),
         "Median wait": "20 ms",
         "p95 wait": "20 ms",
         "Median run": "3 s",

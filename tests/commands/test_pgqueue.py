@@ -356,7 +356,7 @@ def test_stats_by_task_sums_the_queues_and_puts_failing_tasks_first(pgqueue):
     lines = pgqueue("stats", "--by-task").splitlines()
     document = json.loads(pgqueue("stats", "--by-task", "--json"))
 
-    assert lines[3].split() == ["b.bad", "3", "1", "0", "2", "0", "25.0%", "3", "s", "3", "s"]
+    assert lines[3].split() == ["b.bad", *"0000", "3", "1", "0", "2", "0", "25.0%", "3", "s", "3", "s"]
     assert [(task["queue_names"], task["failure_rate"]) for task in document] == [
         (["default", "slow"], 0.25),
         (["default"], 0),

@@ -48,11 +48,12 @@ CHANGES = {
 }
 REPORTS = {
     **{
-        name: [""] for name in ("doctor", "effects", "list", "pause", "pgqueue_health", "schedules", "stats", "workers")
+        name: [""]
+        for name in ("doctor", "effects", "limit", "list", "pause", "pgqueue_health", "schedules", "stats", "workers")
     },
     **{name: ["{default[pending]} ; {second[pending]}"] for name in ("show", "stack")},
 }
-WHOLE_DATABASE = {"doctor", "effects", "pause-task", "prepare-staging", "resume-task", "stats"}
+WHOLE_DATABASE = {"doctor", "effects", "limit", "pause-task", "prepare-staging", "resume-task", "stats"}
 COMMANDS = {name for name, app in get_commands().items() if app == "django_pgqueue"} - {"pgqueue"}
 
 
@@ -102,6 +103,8 @@ def test_a_command_stays_within_its_scope(settings, monkeypatch, second_database
     monkeypatch.setattr(pause_task, "ACKNOWLEDGE_SECONDS", 0)
     monkeypatch.setattr(Job, "stack", lambda job: job.queue_name)
     ids = {alias: populate(alias, databases[alias]) for alias in ALIASES}
+    for alias in ALIASES if name == "limit" else ():
+        call_command("pgqueue", "limit", f"limit:of-{alias}", "--max-running=1", "--backend", alias)
     before = {alias: rows_of(alias, databases[alias]) for alias in ALIASES}
 
     output = StringIO()

@@ -3,7 +3,6 @@
 import re
 
 from django_pgqueue import effects
-from django_pgqueue.admin import groups
 from django_pgqueue.admin import jobs as admin_jobs
 from django_pgqueue.admin.effects import MAX_ANSWERED
 from django_pgqueue.core import backoff, conf, context, errors, history, keys, outcomes, serialization, task_options
@@ -11,6 +10,7 @@ from django_pgqueue.db import base, claim, connection, consumed_messages, finali
 from django_pgqueue.db import effects as recorded_effects
 from django_pgqueue.db.dependencies import enqueue as dependencies
 from django_pgqueue.db.dependencies import reports
+from django_pgqueue.db.limits import blocked_jobs
 from django_pgqueue.db.paused_queues import MAX_PROBE_INTERVAL_SECONDS
 from django_pgqueue.execution import connection_limit, logs, progress, query_cancel
 from django_pgqueue.management.commands.runworker import GRACE_SECONDS, RELOAD_GRACE_SECONDS
@@ -140,7 +140,7 @@ ADMIN = {
     "Jobs that an admin search reads before it offers the rest": [slices.SLICE_ROWS],
     "Stored size of arguments or metadata that lists show and searches read": [calls.PREVIEW_BYTES],
     "Matches of a text search that one admin action can change": [admin_jobs.MAX_CHANGED_MATCHES],
-    "Concurrency groups that the page examines before it takes a sample": [groups.LISTED_GROUPS],
+    "Concurrency groups that the page examines before it takes a sample": [blocked_jobs.LISTED_GROUPS],
     "Effects that one admin action answers": [MAX_ANSWERED],
 }
 

@@ -87,7 +87,9 @@ def test_backend_options_and_defaults():
     rows = column(REFERENCE / "settings.md", "Options", "Option")
 
     assert documented_defaults(rows) == {
-        field.name.upper(): f"{field.default:.0f}" if isinstance(field.default, float) else str(field.default)
+        field.name.upper(): f"{field.default:.0f}"
+        if isinstance(field.default, float)
+        else str(getattr(field.default, "value", field.default))
         for field in fields(Options)
     }
 

@@ -15,6 +15,7 @@ from django_pgqueue.db import health, paused_queues, paused_tasks
 from django_pgqueue.db.limits.blocked_jobs import StalledGroup
 from django_pgqueue.models import Job
 from django_pgqueue.monitoring import doctor
+from django_pgqueue.overrides import override_limit
 from django_pgqueue.problems import blocked_jobs, jobs, tasks, workers
 from django_pgqueue.problems.scope import Scope
 from tests.support.admin_pages import make_attempt, make_job
@@ -88,6 +89,14 @@ def paused_queue():
     paused_queues.pause(connection, "default", ODD_NAME, ODD_NAME)
     yield *problems("paused_queue"), set()
     assert not problems("paused_queue")
+
+
+def overridden_limits():
+    for number in range(11):
+        override_limit(f"limit:{ODD_NAME} {number} ", max_running=1)
+    for problem in problems("limit_override"):
+        yield problem, set()
+    assert len(problems("limit_override")) == 1
 
 
 def stuck_dependents():

@@ -15,7 +15,7 @@ LAYERS = [
     ("admin", "apps", "management", "migrations", "templatetags", "views"),
     ("monitoring",),
     ("problems", "testing"),
-    ("backend", "checks", "effects", "logs", "messaging", "middleware", "quotas", "sources", "worker"),
+    ("backend", "checks", "effects", "logs", "messaging", "middleware", "overrides", "quotas", "sources", "worker"),
     ("execution",),
     ("models",),
     ("db",),

@@ -21,6 +21,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from django_pgqueue import JobKeyHeld, Task, registry
+from django_pgqueue.core.limits import OVERRIDE_RANK
 from django_pgqueue.core.outcomes import (
     Cancelled,
     Claim,
@@ -41,13 +42,14 @@ from django_pgqueue.db.limits import admission
 from django_pgqueue.exceptions import Unavailable
 from django_pgqueue.execution.results import DependencyResults
 from django_pgqueue.models import Job
+from django_pgqueue.overrides import override_limit, reset_limit
 from django_pgqueue.worker.maintenance import expirer, pruner, recovery
 from django_pgqueue.worker.maintenance.admission_repair import AdmissionRepair
 
 from .app import model_tasks
 from .drivers import update_limits
 from .helpers import backend, database_alias, here, sql
-from .keys_model import LIVE, UNSUCCESSFUL, Kept, Model
+from .keys_model import LIVE, NEVER, UNSUCCESSFUL, Kept, Model, NewLimits
 from .maintenance import stepped_maintenance
 
 ALIAS = "keys_model"
@@ -55,6 +57,9 @@ OTHER = "keys_model_other"  # the connection and the backend for transactions th
 BEGINNING = 2_000_000_000.0
 TICK = 0.125  # between two steps; exact as a float, and in the milliseconds of dumpdata
 LEASE = 100
+UNSEEN_OVERRIDES_SQL = (
+    f"SELECT id FROM django_pgqueue_lanecall WHERE rank = {OVERRIDE_RANK} AND due_at <= clock_timestamp()"
+)
 ERROR = ErrorRecord.plain(ValueError, "no")
 TASKS = {name: task for name, task in vars(model_tasks).items() if isinstance(task, Task)}
 DEPLOYS = {
@@ -714,6 +719,26 @@ class KeysMachine(RuleBasedStateMachine):
             paused_queues.pause(self.connection, "default", queue, "alice")
             self.pauses.add((queue, "alice"))
 
+    @precondition(lambda self: any(map(self.model.lane, self.model.having("waiting", "running"))))
+    @rule(
+        number=picks,
+        limits=st.sampled_from([(0, None), (0, None), (1, None), (4, None), (None, 1), (None, 4), (3, 3), None, None]),
+        seconds=st.sampled_from([None, 20]),
+    )
+    def override_or_reset_limit(self, number, limits, seconds):
+        model = self.model
+        jobs = list(filter(model.lane, model.having("waiting", "running")))
+        job = jobs[number % len(jobs)]
+        group, (_, period) = f"#{job.id}", model.rate(job)
+        if limits is None or (model.is_ordered(job) and limits != (0, None)) or (limits[1] and not period):
+            reset_limit(group, using=ALIAS)
+            model.new_limits.pop(model.lane(job), None)
+        else:
+            max_running, starts = limits
+            rate = starts and f"{starts}/{period}s"
+            override_limit(group, max_running=max_running, rate=rate, duration=seconds, using=ALIAS)
+            model.new_limits[model.lane(job)] = NewLimits(max_running, starts, period, model.now + (seconds or NEVER))
+
     # A dependent job gets the new limits only when a slot is about to start it, which this test doesn't simulate.
     @precondition(lambda self: DEPLOYS.keys() & self.names and not self.has_dependencies)
     @rule(number=picks, other=picks)
@@ -777,6 +802,8 @@ class KeysMachine(RuleBasedStateMachine):
         least = Counter(job.queue for job in due if model.could_start(job, is_strict=True, since_lease=model.now))
         unsure = [job for job in due if model.lane(job) in model.overridden or (model.is_ordered(job) and job.claims)]
         unsure += [job for job in due if job.was_head]
+        # Until a worker has seen that an override began or ended, the jobs that it had admitted count as due.
+        unsure += sql(self.connection, UNSEEN_OVERRIDES_SQL)
         total = sum(queue.due for queue in reported.values())
         spans_queues = len({job.queue for job in model.having("waiting") if model.is_ordered(job)}) > 1
         is_debounced = any(model.tasks[job.name].delay and job not in due for job in model.having("waiting"))

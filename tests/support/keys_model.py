@@ -63,6 +63,15 @@ class Kept(NamedTuple):
     start: Start | None
 
 
+class NewLimits(NamedTuple):
+    """An operator's override. Its rate is *starts* in a *period*."""
+
+    max_running: int | None = None
+    starts: int | None = None
+    period: float = 0
+    until: float = NEVER
+
+
 @dataclass
 class Model:
     tasks: dict  # by name, as they are deployed
@@ -72,6 +81,7 @@ class Model:
     kept: dict = field(default_factory=dict)  # by claim
     deferred: dict[str, Job] = field(default_factory=dict)  # by the name of the task
     overridden: set[str] = field(default_factory=set)  # groups in which a job was started anyway
+    new_limits: dict[str, NewLimits] = field(default_factory=dict)  # by group
     places: count = field(default_factory=count)
 
     def having(self, *statuses):
@@ -97,6 +107,17 @@ class Model:
         starts, _, period = (self.tasks[job.name].rate_limit or "").partition("/")
         return (int(starts), PERIODS[period]) if starts else (float("inf"), 0)
 
+    def limits(self, job):
+        """Return how many jobs of the group of *job* may run, and how many may start in its period."""
+        limit = 1 if self.is_ordered(job) else self.tasks[job.name].max_running or float("inf")
+        starts, period = self.rate(job)
+        new = self.new_limits.get(self.lane(job))
+        if new is None or new.until <= self.now:
+            return limit, starts
+        if new.starts and period:
+            starts = max(new.starts * period // new.period, 1)
+        return limit if new.max_running is None else new.max_running, starts
+
     def siblings(self, job, *statuses):
         return [other for other in self.having(*statuses) if self.lane(job) and self.lane(other) == self.lane(job)]
 
@@ -121,11 +142,11 @@ class Model:
         forced = [other for other in self.siblings(job, "waiting") if other.is_forced and not other.is_head]
         kept = [each for each in self.kept.values() if each.lane == self.lane(job) and each.until > self.now]
         stopping = [other for other in self.siblings(job, "failed", "held") if other.stops_order]
-        limit = 1 if self.is_ordered(job) else self.tasks[job.name].max_running or float("inf")
+        limit, starts = self.limits(job)
         if not is_strict and self.lane(job) in self.overridden:
             return limit
         unstarted = len(forced) if is_strict else 0
-        by_rate = self.rate(job)[0] - len(self.window_ends(job))
+        by_rate = starts - len(self.window_ends(job))
         return max(min(limit - len(taken) - len(kept) - len(stopping), by_rate) - unstarted, 0)
 
     def line(self, job):

@@ -5,6 +5,7 @@ Read `admission` first: it locks a concurrency group, reads its `state`, and adm
 handle special cases:
 
     offers        several queues share one limit
+    overrides     an operator replaces a group's limits
     refunds       a claim ends without using the start or the capacity that it was given
     updates       a deploy changes the limits of jobs that are already enqueued
     repair        jobs stay blocked because the triggers were bypassed

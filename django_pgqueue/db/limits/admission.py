@@ -24,7 +24,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from django_pgqueue.core.limits import FIRST_RANK, LAST_RANK, Decision, decide
+from django_pgqueue.core.limits import FIRST_RANK, LAST_RANK, OVERRIDE_RANK, Decision, decide
 from django_pgqueue.db import deferred_calls
 from django_pgqueue.db.base import Connection, change, defer, fetch
 from django_pgqueue.db.batches import savepoint, write_isolating_errors
@@ -82,6 +82,7 @@ WITH oldest AS MATERIALIZED (
     RETURNING lane, due_at, rank, job_id
 ), tried AS MATERIALIZED (
     SELECT lane, max(due_at) FILTER (WHERE rank = {LAST_RANK}) AS room_since, min(job_id) AS position,
+           min(rank) AS first_rank,
            pg_try_advisory_xact_lock(hashtextextended(lane, 'django_pgqueue_job'::regclass::oid::bigint)) AS is_ours
       FROM taken
      GROUP BY lane
@@ -101,6 +102,7 @@ SELECT array_agg(lane) FILTER (WHERE is_ours), array_agg(date_part('epoch', room
        bool_or(NOT is_ours), date_part('epoch', (TABLE backlog)),
        date_part('epoch', clock_timestamp() - statement_timestamp()),
        min(position) FILTER (WHERE lane = '{dependency_checks.GROUP}'),
+       array_agg(lane) FILTER (WHERE is_ours AND first_rank = {OVERRIDE_RANK}),
        set_config('{state.LOCKED_GROUPS}', COALESCE(array_agg(lane) FILTER (WHERE is_ours), '{{}}')::text, true) IS NULL
   FROM tried
 """
@@ -150,6 +152,19 @@ UPDATE django_pgqueue_job
 RETURNING id
 """
 
+# All jobs that REVOKE_SQL could block. `state.STATE_SQL` explains the form of the conditions.
+REVOCABLE_SQL = f"""
+SELECT name, array_agg(id)
+  FROM unnest(%(groups)s::text[]) AS name, unnest(ARRAY['pending']) AS state
+ CROSS JOIN LATERAL (
+        SELECT id
+          FROM django_pgqueue_job
+         WHERE lane = name AND status = state AND status IN ('pending', 'blocked', 'running') AND {state.IS_REVOCABLE}
+        OFFSET 0
+     ) AS job
+ GROUP BY name
+"""
+
 # available_at becomes the earliest time at which the job could have started. A job that had to wait for its group is
 # marked "express"; see `db.claim`. A row that has changed since it was read stays blocked, and its group is checked
 # again.
@@ -170,14 +185,11 @@ UPDATE django_pgqueue_job
 RETURNING queue_name, priority, date_part('epoch', available_at), id, lane, admission IS NOT NULL
 """
 
-# A check with LAST_RANK means that the group has gained capacity. Both ranks sort after every job, so these checks
-# never delete a scan cursor.
-CHECK_AGAIN_SQL = f"""
+CHECK_AGAIN_SQL = """
 INSERT INTO django_pgqueue_lanecall (lane, due_at, rank)
-SELECT lane, COALESCE(to_timestamp(at), clock_timestamp() + make_interval(secs => delay)),
-       CASE WHEN has_room THEN {LAST_RANK} ELSE {LAST_RANK - 1} END
-  FROM unnest(%(groups)s::text[], %(delays)s::float8[], %(times)s::float8[], %(rooms)s::bool[])
-           AS again(lane, delay, at, has_room)
+SELECT lane, COALESCE(to_timestamp(at), clock_timestamp() + make_interval(secs => delay)), rank
+  FROM unnest(%(groups)s::text[], %(delays)s::float8[], %(times)s::float8[], %(ranks)s::int[])
+           AS again(lane, delay, at, rank)
 """
 
 # An index keeps the entries of finished jobs until vacuum removes them, and a long transaction holds vacuum back. A
@@ -236,6 +248,7 @@ class _Taken(NamedTuple):
     backlog_since: float | None
     scan_seconds: float
     dependencies_position: int
+    with_new_limits: list[str] | None  # the locked groups whose override has begun or ended
     unused: bool  # the ignored result of set_config()
 
 
@@ -243,7 +256,7 @@ class _NextCheck(NamedTuple):
     """A check of *group* that is due after *delay* seconds, or *at* a Unix time."""
 
     group: str
-    has_room: bool
+    rank: int
     delay: float | None = None
     at: float | None = None
 
@@ -298,7 +311,11 @@ def admit(
     read_state = state.defer_read(connection) if expects_groups else None
     [taken] = map(_Taken._make, read_taken())
     freed_at = dict(zip(taken.groups or (), taken.freed_at or (), strict=True))
-    admission = _Checker(connection, freed_at, isolate_errors).run(read_state, taken.dependencies_position)
+    checker = _Checker(connection, freed_at, isolate_errors)
+    if taken.with_new_limits:
+        checker.revoke_all(taken.with_new_limits)
+        read_state = None  # It is out of date.
+    admission = checker.run(read_state, taken.dependencies_position)
     admission.scan_seconds = taken.scan_seconds
     if taken.has_busy_group:
         admission.next_check_in = min(admission.next_check_in, LOCKED_GROUP_SECONDS)
@@ -320,6 +337,14 @@ class _Checker:
         self._locked: set[int] = set()  # jobs that could not be admitted, because their rows are locked or changed
         self._delays: dict[str, float] = {}  # seconds until a group's next check
         self._recheck_at: dict[str, float] = {}  # time of a group's next check, by the database clock
+        self._not_revoked: list[str] = []  # groups in which `revoke_all` has met a locked job
+
+    def revoke_all(self, groups: list[str]) -> None:
+        """Block the unclaimed jobs of *groups*. They were admitted under limits that may have been higher."""
+        ids = dict(fetch(self._connection, REVOCABLE_SQL, {"groups": groups}))
+        revoked = self._revoke(ids)
+        self._not_revoked = [lane for lane in ids if not revoked.issuperset(ids[lane])]
+        self._delays = dict.fromkeys(self._not_revoked, LOCKED_JOB_SECONDS) | self._delays
 
     def run(self, read_state: Callable[[], list[state.Snapshot]] | None, position: int) -> Admission:
         """
@@ -385,7 +410,9 @@ class _Checker:
                 if any(job.limit is None for job in each.state.candidates):
                     del decisions[each.state.name]
         self._make_offers(decisions)
-        revoked = self._revoke(decisions)
+        revoked = self._revoke(
+            {lane: [job.id for job in each.revoke] for lane, each in decisions.items() if each.revoke}
+        )
         # A job that couldn't be revoked still uses the capacity that was meant for another.
         ready = {lane: each for lane, each in decisions.items() if all(job.id in revoked for job in each.revoke)}
         self._delays |= dict.fromkeys(decisions.keys() - ready.keys(), LOCKED_JOB_SECONDS)
@@ -400,14 +427,15 @@ class _Checker:
             offers.make(self._connection, new_offers)
             self._admission.has_offered = True
 
-    def _revoke(self, decisions: dict[str, Decision]) -> set[int]:
-        def parameters(groups: list[str]) -> dict[str, Any]:
-            return {"groups": groups, "ids": [job.id for lane in groups for job in decisions[lane].revoke]}
+    def _revoke(self, ids: dict[str, list[int]]) -> set[int]:
+        """Block the jobs with these *ids*, by group. Return those that weren't locked."""
 
-        groups = [lane for lane, each in decisions.items() if each.revoke]
-        if groups:
+        def parameters(groups: list[str]) -> dict[str, Any]:
+            return {"groups": groups, "ids": [job_id for lane in groups for job_id in ids[lane]]}
+
+        if ids:
             self._admission.next_check_in = 0.0  # blocking a job requests a check that is due now
-        return {job_id for (job_id,) in self._write(REVOKE_SQL, groups, parameters)}
+        return {job_id for (job_id,) in self._write(REVOKE_SQL, list(ids), parameters)}
 
     def _admit(self, decisions: dict[str, Decision]) -> list[str]:
         """Admit the jobs in *decisions*. Return the groups that may have capacity for more."""
@@ -458,17 +486,19 @@ class _Checker:
         return rows
 
     def _request_checks(self) -> None:
+        # LAST_RANK means that the group has gained capacity. Neither it nor the rank before it deletes a scan cursor.
         checks = [
-            _NextCheck(lane, has_room=self._freed_at[lane] is not None, delay=delay)
+            _NextCheck(lane, LAST_RANK - 1 if self._freed_at[lane] is None else LAST_RANK, delay=delay)
             for lane, delay in self._delays.items()
         ]
-        checks += [_NextCheck(lane, has_room=True, at=at) for lane, at in self._recheck_at.items()]
+        checks += [_NextCheck(lane, LAST_RANK, at=at) for lane, at in self._recheck_at.items()]
+        checks += [_NextCheck(lane, OVERRIDE_RANK, delay=self._delays[lane]) for lane in self._not_revoked]
         if checks:
             parameters = {
                 "groups": [check.group for check in checks],
                 "delays": [check.delay for check in checks],
                 "times": [check.at for check in checks],
-                "rooms": [check.has_room for check in checks],
+                "ranks": [check.rank for check in checks],
             }
             change(self._connection, CHECK_AGAIN_SQL, parameters)
             self._admission.next_check_in = min([self._admission.next_check_in, *self._delays.values()])

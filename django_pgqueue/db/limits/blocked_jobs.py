@@ -6,9 +6,32 @@ from django_pgqueue.core.limits import FAR_FUTURE
 from django_pgqueue.db.base import Connection, fetch
 from django_pgqueue.db.scan import QueueRange
 
+from .state import IS_OVERRIDE
+
 COUNTED_JOBS = 1_000  # counting the jobs ahead stops here
 MAX_SCANNED_GROUPS = 10_000  # keeps the health check fast
 MAX_REPORTED_GROUPS = 100
+LISTED_GROUPS = 1_000  # these are all found, and then as many more from a sample
+SAMPLE_STRIDE = 100  # the sample contains every group of this many jobs that it passes
+
+LIVE_GROUPS_SQL = """
+WITH RECURSIVE found(name, place) AS (
+    SELECT ''::text, 0
+    UNION ALL
+    SELECT following.lane, place + 1
+      FROM found
+     CROSS JOIN LATERAL (
+            SELECT lane
+              FROM django_pgqueue_job
+             WHERE lane > name AND status IN ('pending', 'blocked', 'running')
+             ORDER BY lane
+            OFFSET CASE WHEN place < %(listed)s THEN 0 ELSE %(stride)s - 1 END
+             LIMIT 1
+         ) AS following
+     WHERE place < 2 * %(listed)s
+)
+SELECT name FROM found WHERE place > 0
+"""
 
 # The jobs that use the group's capacity. Two kinds keep it after they have ended: a failed or held job that has stopped
 # its ordered group, which sorts first, and a cancelled job whose task may still be running. Among the others, the
@@ -53,7 +76,7 @@ SELECT count(*)
 """
 
 # Groups in which a job is waiting and none has started for a long time. A group with unexpired rate-limit starts is not
-# stalled.
+# stalled, and neither is a paused one.
 #
 # The index is read backwards, one row per group, because a group's pending and running jobs sort last. For most groups,
 # that row is a recent job, so they aren't stalled. Only the others are searched for the job that uses their capacity.
@@ -130,6 +153,9 @@ SELECT name, waiting.id, waiting.queue_name, COALESCE(dead.job_id, holder.id),
            SELECT FROM django_pgqueue_lanecall AS call
             WHERE call.lane = name AND is_start AND due_at > clock_timestamp()
        )
+   AND NOT EXISTS (
+           SELECT FROM django_pgqueue_lanecall AS call WHERE call.lane = name AND {IS_OVERRIDE} AND max_running = 0
+       )
  LIMIT %(limit)s
 )
 UNION ALL
@@ -189,6 +215,12 @@ def blocked(connection: Connection) -> list[Blocked]:
     """Count the due blocked jobs by queue range. Each range points at its first ready job, if it has one."""
     rows = fetch(connection, BLOCKED_SQL, {})
     return [Blocked(QueueRange(*columns), ready, waiting) for *columns, ready, waiting in rows]
+
+
+def live_groups(connection: Connection) -> tuple[list[str], bool]:
+    """Return the groups that have unfinished jobs, and whether that is only a sample, which favors the busy ones."""
+    names = [name for (name,) in fetch(connection, LIVE_GROUPS_SQL, {"listed": LISTED_GROUPS, "stride": SAMPLE_STRIDE})]
+    return names, len(names) >= LISTED_GROUPS
 
 
 def holder_of(connection: Connection, lane: str) -> Holder | None:

@@ -37,6 +37,9 @@ IS_REVOCABLE = """admission IS DISTINCT FROM 'forced' AND (
     OR started_at IS NULL AND (available_at <= clock_timestamp() OR if_exists IS NOT DISTINCT FROM 'debounce')
 )"""
 
+# Whether a check is an override that hasn't ended. The sum keeps the planner off the indexes of all checks.
+IS_OVERRIDE = "override IS NOT NULL AND due_at + interval '0' > clock_timestamp()"
+
 _CANDIDATE = """id, xmin::text AS version, queue_name, priority, COALESCE(lane_place, id) AS place,
                    lane_limit, lane_rate, lane_seconds, lane_state IS NOT DISTINCT FROM 'first' AS is_first"""
 
@@ -99,9 +102,13 @@ SELECT name, 'scheduled' = ANY(states),
                SELECT json_agg(json_build_array(queue_name, priority, date_part('epoch', now - made_at)))
                  FROM django_pgqueue_laneoffer
                 WHERE lane = name
-           )
+           ),
+           max_running, starts_per_second
        )::text
   FROM waiting
+  LEFT JOIN LATERAL (
+        SELECT max_running, starts_per_second FROM django_pgqueue_lanecall WHERE lane = name AND {IS_OVERRIDE} OFFSET 0
+     ) AS override ON true
  -- The pending and running jobs, in batches. The planner does not see the value of `state`, so it uses the
  -- index of groups instead of those of all pending or running jobs. With both states in one condition, PostgreSQL
  -- before 17 reads all waiting jobs of the group.
@@ -146,8 +153,10 @@ SELECT name, 'scheduled' = ANY(states),
               FROM unnest(queues) AS queue
              CROSS JOIN LATERAL (
                     SELECT CASE WHEN lane_limit IS NULL THEN 1 ELSE LEAST(
-                               GREATEST(LEAST(lane_limit - admitted.jobs - kept, lane_rate - starts - pending), 0)
-                                   + LEAST(pending, {MAX_SWAPPED_JOBS}) + 1,
+                               GREATEST(LEAST(
+                                   COALESCE(max_running, lane_limit) - admitted.jobs - kept,
+                                   COALESCE((starts_per_second * lane_seconds)::bigint, lane_rate) - starts - pending
+                               ), 0) + LEAST(pending, {MAX_SWAPPED_JOBS}) + 1,
                                {MAX_ADMITTED_JOBS}
                            ) END AS wanted
                       FROM django_pgqueue_job
@@ -200,6 +209,8 @@ class _Details(NamedTuple):
     waiting: list[list] | None
     windows: list[list] | None
     offers: list[list] | None
+    max_running: int | None
+    starts_per_second: float | None
 
 
 class _AdmittedBatch(NamedTuple):
@@ -294,6 +305,8 @@ def _group_state(name: str, details: _Details, windows: list[_Window]) -> GroupS
         recent_starts={window.seconds: window.starts for window in windows},
         offers=[Offer._make(each) for each in details.offers or ()],
         truncated=_truncated_queues(waiting),
+        max_running=details.max_running,
+        starts_per_second=details.starts_per_second,
     )
     for batch in map(_AdmittedBatch._make, details.admitted or ()):
         revocable_ids = batch.revocable_ids or ()

@@ -15,6 +15,7 @@ from ..subcommands import (
     doctor,
     effects,
     enqueue,
+    limits,
     listing,
     paused_queues,
     paused_tasks,
@@ -42,6 +43,7 @@ SUBCOMMANDS = (
     effects,
     paused_queues,
     paused_tasks,
+    limits,
     workers,
 )
 

@@ -38,7 +38,7 @@ def add_pause_options(parser: CommandParser) -> None:
         metavar="TIME",
         help="duration, such as 30m, 1h30m or 1d",
     )
-    parser.add_argument("--note", metavar="TEXT", help="reason for the pause")
+    parser.add_argument("--note", metavar="TEXT", help="the reason, for other operators")
     add_operator(parser)
 
 

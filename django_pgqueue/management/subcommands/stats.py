@@ -6,12 +6,13 @@ from contextlib import suppress
 from typing import Any
 
 from django.core.management.base import CommandError
-from django.db import connections
 
 from django_pgqueue.core.counters import Counts, Histogram
 from django_pgqueue.core.formatting import HOUR, format_count, format_duration, format_quantile, to_local_time
 from django_pgqueue.core.parsing import parse_duration
-from django_pgqueue.models.stats import MAX_HOURS, QueueStats, TaskStats, TaskSummary, read_tasks
+from django_pgqueue.db.backlog import STATES, Backlog
+from django_pgqueue.models.stats import MAX_HOURS, QueueStats, TaskStats, TaskSummary
+from django_pgqueue.monitoring.tasks import read_tasks_and_backlog
 
 from ..arguments import add_option, parsed_by
 from .base import Invocation, add_subcommand, table
@@ -33,7 +34,9 @@ def add_subcommands(subparsers: Any) -> None:
         metavar="N",
         help=f"1 to {MAX_HOURS} hours, or a duration such as 7d (default: 1)",
     )
-    parser.add_argument("--by-task", action="store_true", help="show the failure rate and percentiles of each task")
+    parser.add_argument(
+        "--by-task", action="store_true", help="show the backlog, failure rate and percentiles of each task"
+    )
     parser.add_argument("--watch", action="store_true", help="refresh every two seconds until interrupted")
 
 
@@ -86,14 +89,18 @@ def _queues(command: Invocation, hours: int) -> tuple[Any, str]:
 
 def _tasks(command: Invocation, hours: int) -> tuple[Any, str]:
     """Return the JSON document and the text for ``--by-task``. The most failing, then the slowest, come first."""
-    tasks = read_tasks(connections[command.backend.database], hours)
+    tasks, backlog = read_tasks_and_backlog(command.backend.database, hours)
     tasks.sort(key=lambda task: (-(task.counts.failure_rate or 0), -(task.counts.ran.quantile(0.95) or 0)))
-    titles = ("task", *COUNTS, "failure rate", "waited p50", "waited p95", "ran p50", "ran p95")
-    text = (
-        f"Attempts in {_period(hours)}. Percentiles are upper bounds.\n\n"
-        f"{table(titles, map(_task_cells, tasks), NAME_COLUMNS)}"
-    )
-    return list(map(_task_object, tasks)), text if tasks else f"No attempts finished in {_period(hours)}."
+    titles = ("task", *STATES, *COUNTS, "failure rate", "waited p50", "waited p95", "ran p50", "ran p95")
+    parts = [f"No attempts finished in {_period(hours)}."]
+    if tasks:
+        parts = [
+            f"Unfinished jobs now, and attempts in {_period(hours)}. Percentiles are upper bounds.",
+            table(titles, (_task_cells(task, backlog) for task in tasks), NAME_COLUMNS),
+        ]
+    if backlog.lower_bounds:
+        parts.append("There are too many jobs to count them all. A + marks a lower bound, and tasks may be missing.")
+    return [_task_object(task, backlog) for task in tasks], "\n\n".join(parts)
 
 
 def _period(hours: int) -> str:
@@ -115,10 +122,11 @@ def _queue_cells(queue: QueueStats) -> list[str]:
     ]
 
 
-def _task_cells(task: TaskSummary) -> list[str]:
+def _task_cells(task: TaskSummary, backlog: Backlog) -> list[str]:
     rate = task.counts.failure_rate
     return [
         task.task_path,
+        *map(format_count, backlog.of(task.task_path).values()),
         *_count_cells(task.counts),
         "" if rate is None else f"{rate:.1%}",
         *_time_cells(task.counts, 0.5, 0.95),
@@ -137,13 +145,15 @@ def _time_cells(row: QueueStats | TaskStats | Counts, *quantiles: float) -> list
     return [format_quantile(times.quantile(quantile)) for times in (row.waited, row.ran) for quantile in quantiles]
 
 
-def _task_object(task: TaskSummary) -> dict[str, Any]:
+def _task_object(task: TaskSummary, backlog: Backlog) -> dict[str, Any]:
     return {
         "task_path": task.task_path,
         "queue_names": task.queue_names,
         **{name: getattr(task.counts, name) for name in (*COUNTS, "failure_rate")},
         "waited": _durations(task.counts.waited),
         "ran": _durations(task.counts.ran),
+        **backlog.of(task.task_path),
+        "lower_bounds": backlog.lower_bounds,
     }
 
 

@@ -130,6 +130,8 @@ def other_actions():
     for page, count in (("pause", 1), ("resume", 0)):
         post(f"{LIST}tasks/{page}/", task=TASK)
         assert TaskPause.objects.count() == count
+    assert "was paused by operator" in post(f"{LIST}groups/override/", group="limit:7", max_running=0)
+    assert "was paused by operator" not in post(f"{LIST}groups/reset/", group="limit:7")
 
 
 def with_a_worker():
@@ -161,6 +163,8 @@ def commands():
         f"show {job_id}": "divide",
         "list": "divide",
         "stats": "default",
+        "stats --by-task": TASK,
+        "limit limit:7 --max-running 0": "paused",
         "schedules": "daily",
         "effects --json": "[]",
         "workers --json": "[]",

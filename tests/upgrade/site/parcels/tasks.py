@@ -36,3 +36,12 @@ def lose(how):
 
 if hasattr(django_pgqueue, "schedule"):  # not in 0.1.0
     weigh = django_pgqueue.schedule("@yearly", args=[2])(weigh)
+
+
+def scan(number):
+    with Path(__file__).with_name("scanned").open("a") as file:
+        file.write(f"{number}\n")
+
+
+if hasattr(django_pgqueue, "__version__"):  # from 0.4.0
+    scan = task(max_running=3)(scan)

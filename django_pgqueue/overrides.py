@@ -1,0 +1,135 @@
+"""
+Replace the limits of one concurrency group without a deploy, or pause it::
+
+    from django_pgqueue.overrides import override_limit, reset_limit
+
+    override_limit("limit:tenant:7", max_running=2, duration="2h", note="slow API")
+    reset_limit("limit:tenant:7")
+
+Both commit with the caller's transaction, and apply from the first admission after that.
+"""
+
+import secrets
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from django.db import connections, transaction
+from django.utils.translation import gettext
+
+from .compat import Task
+from .core import keys, parsing
+from .core.errors import storable_text
+from .core.overrides import Limits, Override, Rate
+from .db.limits import overrides
+from .models import Job
+from .models.databases import jobs_database
+from .models.overrides import FoundGroup, find_group, read_overrides, workers_that_ignore_overrides
+from .models.statuses import index_scans
+
+__all__ = ["LimitChange", "Limits", "Override", "Rate", "list_overrides", "override_limit", "reset_limit"]
+
+
+class LimitChange(NamedTuple):
+    """
+    The *old* and *new* limits of *group*, whose secrets are masked. *warnings* say where the new ones have no effect.
+
+    *may_exceed_declared* is true unless the new limits are known to allow no more than those in the code.
+    """
+
+    group: str
+    old: Limits
+    new: Limits
+    may_exceed_declared: bool
+    warnings: list[str]
+
+    def __str__(self) -> str:
+        return gettext("The limit of %(group)r was “%(old)s”, and is now “%(new)s”.") % self._asdict()
+
+
+def override_limit(
+    group: str | Task,
+    *,
+    max_running: int | None = None,
+    rate: str | None = None,
+    duration: parsing.Duration | None = None,
+    note: str = "",
+    by: str = "",
+    using: str | None = None,
+) -> LimitChange:
+    """
+    Give *group* these limits for *duration*, or until `reset_limit`. This replaces any earlier override.
+
+    *group* is a name such as ``"limit:tenant:7"``, or a task that has a limit but no key. A *max_running* of 0 pauses
+    it, and is all that an ordered group accepts. *rate*, such as ``"3/s"``, must be a whole number of starts in the
+    period of the group's jobs. *using* is an alias in DATABASES, by default that of the jobs.
+
+    Raise ``ValueError`` if the group can't have these limits.
+    """
+    using = using or jobs_database(Job)
+    seconds = None if duration is None else parsing.parse_duration(duration, "duration", minimum=1)
+    found = _find(group, using)
+    limits = _parse_limits(found, max_running, rate)
+    details = {
+        "label": found.label,
+        "token": secrets.token_hex(6),
+        "rate": limits.rate,
+        "by": storable_text(str(by)),
+        "note": found.scrub(storable_text(str(note))),
+    }
+    per_second = limits.rate.per_second if limits.rate else None
+    with transaction.atomic(using):
+        overrides.store(connections[using], found.name, limits.max_running, per_second, seconds, details)
+    new, warnings = limits.applied_to(found.declared), list(_warnings(found, limits, using))
+    return LimitChange(found.label, found.limits, new, limits.may_exceed(found.declared), warnings)
+
+
+def reset_limit(group: str | Task, *, using: str | None = None) -> LimitChange | None:
+    """Return *group* to its declared limits. Return ``None`` if it had no override."""
+    using = using or jobs_database(Job)
+    found = _find(group, using)
+    if found.override is None:
+        return None
+    with transaction.atomic(using):
+        overrides.delete(connections[using], found.name)
+    return LimitChange(found.label, found.limits, found.declared or Limits(), may_exceed_declared=False, warnings=[])
+
+
+def list_overrides(*, using: str | None = None) -> list[Override]:
+    """Return the overrides that are in effect: the pauses first, then the newest."""
+    using = using or jobs_database(Job)
+    with index_scans(using):
+        return list(read_overrides(connections[using]).values())
+
+
+def _find(group: str | Task, using: str) -> FoundGroup:
+    if not isinstance(group, str | Task):
+        raise TypeError(f"A group is a name such as 'limit:tenant:7', or a task, not {group!r:.80}.")
+    return find_group(group if isinstance(group, str) else group.module_path, using)
+
+
+def _parse_limits(group: FoundGroup, max_running: int | None, text: str | None) -> Limits:
+    if max_running is None and text is None:
+        raise ValueError(gettext("Specify how many jobs may run, a rate, or both."))
+    if max_running is not None:
+        max_running = parsing.parse_integer(max_running, "max_running", minimum=0, maximum=keys.UNLIMITED - 1)
+    if group.is_ordered and (max_running or text is not None):
+        raise ValueError(gettext("An ordered group can only be paused, with a limit of 0."))
+    if text is None:
+        return Limits(max_running)
+    rate = Rate(*parsing.parse_rate(text))
+    if group.declared and group.declared.rate:
+        return Limits(max_running, rate.exactly_within(group.declared.rate.seconds))
+    return Limits(max_running, Rate(*keys.parse_rate(text)))
+
+
+def _warnings(group: FoundGroup, limits: Limits, using: str) -> Iterator[str]:
+    if not group.has_jobs:
+        yield gettext("No unfinished job has this group. Check its name; the override applies to future jobs.")
+    if limits.rate and not group.declared:
+        yield gettext("The rate applies only if the jobs declare one, and is rounded to whole starts in their period.")
+    elif limits.rate and group.declared and not group.declared.rate:
+        yield gettext("This group declares no rate, so the new rate has no effect.")
+    if group.is_ordered:
+        yield gettext("An ordered job that is already retrying, snoozed or postponed continues.")
+    if workers := workers_that_ignore_overrides(using):
+        yield gettext("Workers of an earlier release ignore overrides: %(workers)s.") % {"workers": ", ".join(workers)}

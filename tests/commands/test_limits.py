@@ -1,0 +1,158 @@
+"""``pgqueue limit``: its replies, and the places that show an override."""
+
+import json
+import re
+
+import pytest
+from django.core.management import CommandError
+
+from django_pgqueue.core.keys import UNLIMITED, Group
+from django_pgqueue.models import Job, Worker
+from django_pgqueue.monitoring.prometheus import StatsCollector
+from django_pgqueue.overrides import list_overrides, override_limit
+from tests.support.admin_pages import LIST, OVERVIEW, messages_of, text_of
+from tests.support.app import lane_tasks, override_tasks
+from tests.support.limits import ONE, ORDER, RATE, TWO, enqueue_in, run_next
+from tests.support.monitoring import findings, problems, register_fake_worker, run_checks
+
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("in_english")]
+
+# As Celery's rates are stored.
+TEN_A_MINUTE = Group("task:celery:push", UNLIMITED, 1, 6.0)
+SEVEN_A_MINUTE = Group("task:celery:pull", UNLIMITED, 1, 8.571)
+
+
+@pytest.fixture(autouse=True)
+def _groups():
+    for group in (TWO, ORDER, RATE, TEN_A_MINUTE, SEVEN_A_MINUTE):
+        enqueue_in([group])
+
+
+@pytest.mark.parametrize(
+    ("arguments", "old", "new", "warning"),
+    [
+        (f"{TWO.name} --max-running 5", "2 running", "5 running", ""),
+        (f"lane:{TWO.name} --max-running 0", "2 running", "paused", ""),
+        (f"{TWO.name} --rate 1/s", "2 running", "2 running", "declares no rate"),
+        (f"{ORDER.name} --max-running 0", "1 running", "paused", "already retrying"),
+        (f"{RATE.name} --rate 120/h", "100 running, 3/m", "100 running, 2/m", ""),
+        (f"{TEN_A_MINUTE.name} --rate 30/m", "1/6s", "3/6s", ""),
+        (f"{SEVEN_A_MINUTE.name} --rate 14/m", "1/8.571s", "2/8.571s", ""),
+        ("limit:typo --max-running 1", "as declared", "1 running", "No unfinished job has this group"),
+        (f"{lane_tasks.ten_at_once.module_path} --max-running 1", "10 running", "1 running", "No unfinished job"),
+    ],
+)
+def test_the_reply_has_the_old_and_the_new_limit(pgqueue, arguments, old, new, warning):
+    assert re.findall("“(.*?)”", pgqueue("limit", *arguments.split())) == [old, new]
+    assert warning in pgqueue.errors and bool(warning) == bool(pgqueue.errors)
+    assert re.findall("“(.*?)”", pgqueue("limit", arguments.split()[0], "--reset")) == [new, old]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "error"),
+    [
+        (f"{ORDER.name} --max-running 1", "can only be paused"),
+        (f"{ORDER.name} --rate 1/s", "can only be paused"),
+        (f"{RATE.name} --rate 3", "a number and a period"),
+        (f"{RATE.name} --rate 0/s", "a number and a period"),
+        (f"{RATE.name} --rate 999/s", "Nearest possible: 10000/m."),
+        (f"{TEN_A_MINUTE.name} --rate 15/m", "Nearest possible: 1/6s, 2/6s."),
+        (f"{TEN_A_MINUTE.name} --rate 5/m", "Nearest possible: 1/6s."),
+        (f"{lane_tasks.without_key.module_path} --max-running 1", "declares neither .* pause-task"),
+        (f"{lane_tasks.two_at_once.module_path} --max-running 1", "groups limit:{key}"),
+        (f"task:{lane_tasks.in_order.module_path} --max-running 0", "groups order:{key}"),
+        ("tenant:7 --max-running 1", "starts with limit: or order:"),
+        ("#0 --max-running 1", "not in a concurrency group"),
+        (f"{TWO.name} --max-running -1", "max.running"),
+        (f"{TWO.name} --max-running 1 --for 0", "more than 0"),
+        (f"{TWO.name} --max-running 1 --reset", "only --reset"),
+        (f"{TWO.name} --note why", "Specify how many"),
+        (f"{TWO.name} --reset", "has no override"),
+        ("--max-running 0", "Specify the group"),
+    ],
+)
+def test_what_cannot_work_is_refused(pgqueue, arguments, error):
+    with pytest.raises(CommandError, match=error):
+        pgqueue("limit", *arguments.split())
+
+    assert list_overrides() == []
+
+
+@pytest.mark.parametrize(("number", "kind"), [(0, "paused_group"), (1, "limit_override")])
+def test_an_override_is_visible_everywhere(pgqueue, admin, number, kind):
+    [job_id] = enqueue_in([TWO])
+    register_fake_worker()
+
+    pgqueue("limit", TWO.name, "--max-running", number, "--for", "2h", "--note", "slow <API>", "--by", "ann")
+
+    pages = [admin.get(url) for url in (OVERVIEW, f"{LIST}groups/", f"{LIST}{job_id}/change/")]
+    texts = [pgqueue("limit"), pgqueue("show", job_id), findings()[kind].text, run_checks()[kind].message]
+    for text in [*texts, *map(text_of, pages)]:
+        assert re.search(rf"{TWO.name}.* by ann on .*slow .*API.* That ends on", text)
+    assert all(b"<API>" not in page.content for page in pages)
+    assert all(check.ok for check in run_checks().values())
+    assert ("paused groups wait" in problems("all_well")[0].text) == (number == 0)
+    [row] = json.loads(pgqueue("limit", "--json"))
+    assert (row["group"], row["max_running"], row["rate"], row["set_by"]) == (TWO.name, number, None, "ann")
+    metrics = {each.name: each.samples[0][1:3] for each in StatsCollector().collect() if each.samples}
+    assert (metrics["pgqueue_limit_overrides"], metrics["pgqueue_paused_groups"]) == (({}, 1), ({}, 1 - number))
+
+
+def test_an_old_worker_gets_a_warning(pgqueue):
+    register_fake_worker("old")
+    Worker.objects.update(release=9)
+    assert not problems("ignored_override")
+
+    pgqueue("limit", TWO.name, "--max-running", 1)
+
+    assert "ignore overrides: old" in pgqueue.errors and "'old'" in findings()["ignored_override"].text
+
+
+@pytest.mark.parametrize(("group", "is_ignored"), [(ONE, True), (ONE._replace(rate=5, seconds=1), True), (RATE, False)])
+def test_a_rate_that_the_jobs_cannot_have_is_a_problem(group, is_ignored):
+    override_limit(group.name, rate="1/m")
+
+    enqueue_in([group])
+
+    assert bool(problems("ignored_override")) == is_ignored
+
+
+@pytest.mark.parametrize("job_is", ["waiting", "done", "enqueued later"])
+def test_a_secret_key_stays_masked_and_can_be_reset(pgqueue, admin, job_is):
+    Job.objects.all().delete()
+    enqueue_in([Group("limit:another", 1)], priority=-1)
+    if job_is != "enqueued later":
+        override_tasks.call_api.enqueue(api_key="hunter2hunter2")
+    if job_is == "done":
+        run_next()
+    override_limit("limit:hunter2hunter2", max_running=0)
+    if job_is == "enqueued later":
+        override_tasks.call_api.enqueue(api_key="hunter2hunter2")
+    else:
+        Job.objects.all().delete()
+
+    assert "hunter2" not in f"{pgqueue('limit', '--json')}{findings()}{admin.get(f'{LIST}groups/').content}"
+    assert "hunter2" not in pgqueue("limit", list_overrides()[0].reference, "--reset")
+    assert list_overrides() == []
+
+
+@pytest.mark.parametrize(
+    ("group", "values", "needs_start_job"),
+    [
+        (TWO.name, {"max_running": 0}, False),
+        (TWO.name, {"max_running": 2}, False),
+        (TWO.name, {"max_running": 3}, True),
+        (RATE.name, {"rate": "3/m"}, False),
+        (RATE.name, {"rate": "4/m", "max_running": 1}, True),
+        (TEN_A_MINUTE.name, {"max_running": 500}, False),
+        ("limit:unknown", {"max_running": 0}, False),
+        ("limit:unknown", {"max_running": 1}, True),
+    ],
+)
+def test_in_the_admin_exceeding_the_declared_limit_needs_a_permission(make_staff, group, values, needs_start_job):
+    def post(*permissions):
+        client = make_staff("view_job", "pause_queue", *permissions)
+        return client.post(f"{LIST}groups/override/", {"group": group, **values}, follow=True)
+
+    assert ("permission start_job" in text_of(post())) == needs_start_job == (not list_overrides())
+    assert "and is now" in messages_of(post("start_job"))[0][1] and list_overrides()

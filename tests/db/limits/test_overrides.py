@@ -1,0 +1,200 @@
+"""What admission does while an operator has overridden a group's limits, and afterwards."""
+
+import pytest
+from django.core.management import call_command
+from django.db import connection, transaction
+
+from django_pgqueue.core.keys import Group
+from django_pgqueue.core.outcomes import Retried
+from django_pgqueue.db.limits import blocked_jobs, overrides, repair
+from django_pgqueue.models import Job, LaneCall
+from django_pgqueue.overrides import list_overrides, override_limit, reset_limit
+from tests.support.helpers import actor, claim_one, here, sql
+from tests.support.limits import ERROR, ONE, ORDER, RATE, TWO, admit, end, enqueue_in, run_next
+from tests.support.rows import HOUR, ago, locked, while_committing
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+WIDE = Group("limit:wide", limit=600)
+
+
+def claim_all():
+    return sorted(job.id for job in Job.objects.claim("worker", 2_000))
+
+
+def let_an_hour_pass():
+    here("UPDATE django_pgqueue_lanecall SET due_at = due_at - interval '1 h'")
+
+
+@pytest.mark.parametrize(
+    ("group", "limits", "started"),
+    [
+        (TWO, {"max_running": 0}, 0),
+        (TWO, {"max_running": 1}, 1),
+        (TWO, {"max_running": 70}, 70),
+        (TWO, {"rate": "1/s"}, 2),
+        (RATE, {"rate": "60/h"}, 1),
+        (RATE, {"rate": "1/s"}, 60),
+        (RATE, {"rate": "1/s", "max_running": 5}, 5),
+        (RATE, {"max_running": 200}, 3),
+        (ORDER, {"max_running": 0}, 0),
+    ],
+)
+@pytest.mark.parametrize("were_admitted", [False, True])
+def test_an_override_replaces_the_limits_of_its_group_only(group, limits, started, were_admitted):
+    ids, others = enqueue_in([group] * 80), enqueue_in([ONE] * 2)
+    if were_admitted:
+        admit()
+
+    override_limit(group.name, **limits)
+
+    assert were_admitted or Job.objects.stats().queues[0].due == started + 1
+    assert claim_all() == [*ids[:started], others[0]]
+    assert repair.repair_groups(connection, None, 10).unchecked_groups == []
+
+
+def test_a_pause_takes_back_all_admitted_jobs_in_one_check():
+    enqueue_in([WIDE] * 600)
+    admit()
+
+    override_limit(WIDE.name, max_running=0)
+    admit()
+
+    assert set(Job.objects.values_list("status", "attempts")) == {("blocked", 0)}
+
+
+@pytest.mark.parametrize("max_running", [0, 5])
+@pytest.mark.parametrize("finish", [lambda: reset_limit(TWO.name), let_an_hour_pass], ids=["reset", "expiry"])
+def test_afterwards_the_declared_limit_applies_also_to_admitted_jobs(max_running, finish):
+    ids = enqueue_in([TWO] * 5)
+    override_limit(TWO.name, max_running=max_running, duration="1h")
+    assert len(admit()) == max_running
+
+    finish()
+
+    assert list_overrides() == []
+    assert claim_all() == ids[:2]
+
+
+def test_a_new_override_has_its_own_end():
+    enqueue_in([TWO])
+    override_limit(TWO.name, max_running=1, duration="1h")
+    override_limit(TWO.name, max_running=0)
+
+    let_an_hour_pass()
+
+    assert claim_all() == []
+    assert LaneCall.objects.count() == 1
+
+
+def test_a_reset_keeps_other_overrides():
+    _, released = enqueue_in([ONE, TWO])
+    for group in (ONE, TWO):
+        override_limit(group.name, max_running=0)
+
+    reset_limit(TWO.name)
+
+    assert claim_all() == [released]
+
+
+@pytest.mark.parametrize("lock", ["job", "group"])
+def test_a_pause_takes_effect_after_a_lock_is_released(lock):
+    [job_id] = enqueue_in([TWO])
+    admit()
+    override_limit(TWO.name, max_running=0)
+    with actor() as other, locked(*[job_id] if lock == "job" else []):
+        if lock == "group":
+            key = "hashtextextended(%s, 'django_pgqueue_job'::regclass::oid::bigint)"
+            sql(other, f"SELECT pg_advisory_lock({key})", [TWO.name])
+        admit()
+
+    let_an_hour_pass()
+
+    assert claim_all() == []
+
+
+def test_an_open_transaction_neither_changes_nor_stalls_the_group():
+    ids = enqueue_in([TWO] * 3)
+    override_limit(TWO.name, max_running=1, duration="1h")
+    assert claim_all() == ids[:1]
+    let_an_hour_pass()
+
+    with actor() as other, other.transaction():
+        overrides.store(other, TWO.name, 0, None, None, {})
+
+        assert claim_all() == ids[1:2]
+
+
+def test_an_override_is_rolled_back_with_its_transaction():
+    ids = enqueue_in([TWO])
+
+    with transaction.atomic():
+        override_limit(TWO.name, max_running=0)
+        transaction.set_rollback(True)
+
+    assert claim_all() == ids
+
+
+def test_of_two_concurrent_calls_the_later_stays():
+    ids = enqueue_in([TWO] * 9)
+
+    while_committing(lambda: override_limit(TWO.name, max_running=7), lambda: override_limit(TWO.name, max_running=4))
+
+    assert (len(list_overrides()), claim_all()) == (1, ids[:4])
+
+
+def test_a_paused_order_keeps_its_sequence_but_its_retry_continues():
+    first, second, third = enqueue_in([ORDER] * 3)
+    running = claim_one()
+    override_limit(ORDER.name, max_running=0)
+    end(running.claim, Retried, 0, ERROR)
+    [urgent] = enqueue_in([ORDER], priority=5)
+    assert (run_next(), claim_all()) == (first, [])
+
+    reset_limit(ORDER.name)
+
+    assert [run_next() for _ in range(3)] == [urgent, second, third]
+
+
+def test_a_job_that_is_started_anyway_runs_in_a_paused_group():
+    _, chosen = enqueue_in([TWO] * 2)
+    Job.objects.get(pk=chosen).start_anyway()
+
+    override_limit(TWO.name, max_running=0)
+
+    assert claim_all() == [chosen]
+
+
+def test_only_a_paused_group_is_never_stalled():
+    enqueue_in([ONE, TWO])
+    Job.objects.update(available_at=ago(HOUR))
+    override_limit(ONE.name, max_running=3)
+    override_limit(TWO.name, max_running=0)
+
+    assert [group.name for group in blocked_jobs.stalled_groups(connection, 60)[0]] == [ONE.name]
+
+
+def test_the_rate_is_kept_when_a_deploy_changes_the_period():
+    override_limit(RATE.name, rate="4/m")
+
+    ids = enqueue_in([RATE._replace(rate=100, seconds=30.0)] * 9)
+
+    assert claim_all() == ids[:2]
+
+
+def test_an_override_survives_an_empty_group_maintenance_and_a_restore(tmp_path):
+    override_limit(TWO.name, max_running=1, note="plan")
+    enqueue_in([TWO])
+    run_next()
+    admit()
+    Job.objects.all().prune(0)
+    for scan in repair.SCANS:
+        scan(connection, None, 100)
+    call_command("dumpdata", "django_pgqueue", output=(dump := str(tmp_path / "dump.json")), verbosity=0)
+    LaneCall.objects.all().delete()
+    call_command("loaddata", dump, verbosity=0)
+
+    ids = enqueue_in([TWO] * 2)
+
+    assert claim_all() == ids[:1]
+    assert [(each.note, each.until) for each in list_overrides()] == [("plan", None)]
