@@ -45,6 +45,7 @@ WORKLOADS = {
     "sync": Workload("plain", 1, 60_000, 0.00001),
     "async": Workload("async", 100, 60_000, 0.001),
     "orm": Workload("orm", 1, 1_500, 0.001),
+    "in-order": Workload("in-order", 1, 1_000, 0.001),
     "bridge": Workload("orm", 1, 1_000, 0.002, is_celery=True),
 }
 LAYOUTS = {"1": (1, 1), "processes": (4, 1), "threads": (1, 4)}  # Processes, and slots in each.

@@ -1,5 +1,5 @@
 """
-memory: the total PSS of a worker with eight processes, in a project with 200 MB of imports.
+memory: the total PSS of a worker with one or eight processes, in a project with 200 MB of imports.
 
 It is read after every process has run jobs and a full garbage collection, which writes to the objects that it visits
 and so ends their sharing with the parent of a fork. `preload` adds ``--preload``, and `all` adds ``--preload all``.
@@ -13,7 +13,7 @@ from .bench import Case, Measurements, Options, Stage
 from .processes import pss_mb
 from .systems import Celery, Ours, System, Variant
 
-PROCESSES, JOBS = 8, 400
+PROCESSES, JOBS = (1, 8), 400
 OURS = {
     "default": {"flags": ["--concurrency", "1"]},
     "preload": {"flags": ["--concurrency", "1", "--preload"]},
@@ -24,10 +24,15 @@ CELERY = {"prefork": {}, "frozen": {"freeze": True}}
 
 def cases(options: Options) -> list[Case]:
     return [
-        Case(system.name, name, partial(_run, system, Variant(PROCESSES, {**chosen, "ballast": True}, "collect")))
+        Case(
+            system.name,
+            f"{name}-{count}",
+            partial(_run, system, Variant(count, {**chosen, "ballast": True}, "collect")),
+        )
         for system in options.systems
         for name, chosen in (OURS if isinstance(system, Ours) else CELERY if isinstance(system, Celery) else {}).items()
-        if options.wants(name)
+        for count in PROCESSES
+        if options.wants(f"{name}-{count}")
     ]
 
 

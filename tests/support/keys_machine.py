@@ -497,8 +497,8 @@ class KeysMachine(RuleBasedStateMachine):
             maintenance.run_burst()
 
         assert [each.name for each in maintenance._routines if each.failures] == []
+        recovered = {job.id for job in self.model.having("running")}
         self.recover_in_model()
-        recovered = {job.id for job in self.model.jobs if job.lease > self.burst_at - seconds}
         missed = expiry.expire_due(self.connection, 100)  # a recovered job may be left for the next pass
         known = {job.id for job in self.model.jobs}
         assert missed & known <= recovered

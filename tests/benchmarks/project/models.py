@@ -2,6 +2,7 @@
 
 import os
 
+from django.conf import settings
 from django.db import models
 
 
@@ -19,3 +20,6 @@ if package := os.environ.get("BENCH_PACKAGE"):
 
 if "BENCH_CHILD_PYTHON" in os.environ:
     from . import counting  # noqa: F401
+
+if settings.OPTIONS.get("ballast"):  # As in real projects, every management command has most of the imports.
+    from . import ballast  # noqa: F401

@@ -1,4 +1,4 @@
-"""Tasks whose limits the tests override."""
+"""Tasks whose limits and options the tests override."""
 
 from django.db import connection
 
@@ -20,3 +20,8 @@ def sync(context, tenant, barrier):
     Mark.objects.create(note=tenant)
     with connection.cursor() as cursor:
         cursor.execute("SELECT pg_advisory_xact_lock_shared(%s)", [barrier])
+
+
+@task(priority=5)
+def urgent():
+    pass

@@ -1,0 +1,64 @@
+"""Every filter with every subcommand that takes it. A new one joins by itself, or fails until it is listed."""
+
+import json
+from argparse import ArgumentParser
+
+import pytest
+
+from django_pgqueue.management.subcommands import filters
+from django_pgqueue.management.subcommands.actions import JOB_ACTIONS
+from django_pgqueue.models import Job
+from tests.support.admin_pages import make_attempt, make_job
+from tests.support.app.tasks import add
+from tests.support.commands import subcommand_parsers
+from tests.support.rows import HOUR, from_now
+
+pytestmark = pytest.mark.django_db
+
+REQUIRED = {
+    "edit": "--set b=5",
+    "edit-waiting": "--set b=5",
+    "list": "--json",
+    "move": "--to-priority 5",
+    "prune": "--older-than 0",
+    "reschedule": "--to 2h",
+}
+STATUSES = {"list": ["done", "failed"], "prune": ["done", "failed"]}
+STATUSES |= {name: action.from_statuses for name, action in JOB_ACTIONS.items()}
+# The value that the matching job has, and how the other job or its last attempt differs.
+FILTERS = {
+    "--status": (None, {}, {}),
+    "--queue": ("default", {"queue_name": "email"}, {}),
+    "--task": (add.module_path, {"task_path": "tests.support.app.tasks.nothing"}, {}),
+    "--search": ("a:1", {"args": [3, 2]}, {}),
+    "--error": ("OSError", {}, {"error_class": "builtins.KeyError"}),
+    "--fingerprint": ("f", {}, {"fingerprint": "g"}),
+}
+
+
+def combinations():
+    filters.add_filters(alone := ArgumentParser(add_help=False))
+    flags = alone._option_string_actions.keys()
+    parsers = subcommand_parsers()
+    return [(name, flag) for name in parsers if flags <= parsers[name]._option_string_actions.keys() for flag in flags]
+
+
+@pytest.mark.parametrize(("name", "flag"), combinations())
+def test_a_subcommand_selects_only_the_jobs_that_match(pgqueue, name, flag):
+    def selected_by(value):
+        before = list(Job.objects.values())
+        output = pgqueue(name, flag, value, *REQUIRED.get(name, "").split())
+        if name == "list":
+            return [row["id"] for row in json.loads(output)]
+        return [row["id"] for row in before if row not in Job.objects.values()]
+
+    status, other_status, *_ = *STATUSES[name], "cancelled"
+    value, job_differences, attempt_differences = FILTERS[flag]
+    columns = {"status": status, "args": [1, 2], "available_at": from_now(HOUR)}
+    make_attempt(matching := make_job(**columns))
+    if flag == "--status":
+        assert selected_by(other_status) == []
+        value, job_differences = status, {"status": other_status}
+    make_attempt(make_job(**columns | job_differences), **attempt_differences)
+
+    assert selected_by(value) == [matching.pk]
