@@ -23,7 +23,7 @@ help:
 	@echo "make test-all  every test; some need PgBouncer, RabbitMQ, Chromium, npm, PyPI, git history or time"
 	@echo "make mutants   remove each condition and lock in the SQL once; MODULE=claim for one module"
 	@echo "make chaos     one minute of random faults; MINUTES=20 for longer"
-	@echo "make bench     compare with three other queues, in about ten minutes; see docs/topics/benchmarks.md"
+	@echo "make bench     compare with three other queues, in about ten minutes; see docs/internals/measuring.md"
 	@echo "make lint      ruff and mypy"
 	@echo "make docs      the documentation site, in _site/; fails on broken links"
 	@echo "make screenshots  the pictures in docs/images; needs Chromium"

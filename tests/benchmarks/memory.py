@@ -13,7 +13,7 @@ from .bench import Case, Measurements, Options, Stage
 from .processes import pss_mb
 from .systems import Celery, Ours, System, Variant
 
-PROCESSES, JOBS = (1, 8), 400
+PROCESSES, JOBS = {"": 8, "-alone": 1}, 400
 OURS = {
     "default": {"flags": ["--concurrency", "1"]},
     "preload": {"flags": ["--concurrency", "1", "--preload"]},
@@ -26,13 +26,13 @@ def cases(options: Options) -> list[Case]:
     return [
         Case(
             system.name,
-            f"{name}-{count}",
+            name + suffix,
             partial(_run, system, Variant(count, {**chosen, "ballast": True}, "collect")),
         )
         for system in options.systems
         for name, chosen in (OURS if isinstance(system, Ours) else CELERY if isinstance(system, Celery) else {}).items()
-        for count in PROCESSES
-        if options.wants(f"{name}-{count}")
+        for suffix, count in PROCESSES.items()
+        if options.wants(name + suffix)
     ]
 
 

@@ -139,10 +139,10 @@ SUMMARY = {
     ("ORM tasks, 2 ms delay, 4 slots", "plain loop"): Goal("network", ("orm-4", "over_loop"), None, "≥", None),
     ("Processes per GB", "Celery"): Goal("memory", ("default", "pss_mb"), (CELERY, "prefork", "pss_mb"), "≤", None),
     ("Processes per GB, preloaded", "Celery"): Goal(
-        "memory", ("preload", "pss_mb"), (CELERY, "prefork", "pss_mb"), "≤", None
+        "memory", ("all", "pss_mb"), (CELERY, "prefork", "pss_mb"), "≤", None
     ),
     ("Processes per GB, preloaded", "Celery, gc.freeze()"): Goal(
-        "memory", ("preload", "pss_mb"), (CELERY, "frozen", "pss_mb"), "≤", None
+        "memory", ("all", "pss_mb"), (CELERY, "frozen", "pss_mb"), "≤", None
     ),
     ("Pinned horizon, last tenth", "first tenth"): Goal("horizon", ("pinned", "last_over_first"), None, "≥", 0.95),
 }

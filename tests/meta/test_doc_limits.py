@@ -6,7 +6,7 @@ from django_pgqueue import effects
 from django_pgqueue.admin import jobs as admin_jobs
 from django_pgqueue.admin.effects import MAX_ANSWERED
 from django_pgqueue.core import backoff, conf, context, errors, history, keys, outcomes, serialization, task_options
-from django_pgqueue.db import base, claim, connection, consumed_messages, finalize, paused_tasks, reconnect
+from django_pgqueue.db import backlog, base, claim, connection, consumed_messages, finalize, paused_tasks, reconnect
 from django_pgqueue.db import effects as recorded_effects
 from django_pgqueue.db.dependencies import enqueue as dependencies
 from django_pgqueue.db.dependencies import reports
@@ -141,12 +141,14 @@ ADMIN = {
     "Stored size of arguments or metadata that lists show and searches read": [calls.PREVIEW_BYTES],
     "Matches of a text search that one admin action can change": [admin_jobs.MAX_CHANGED_MATCHES],
     "Concurrency groups that the page examines before it takes a sample": [blocked_jobs.LISTED_GROUPS],
+    "Jobs in each of the seven samples for the backlog by task": [backlog.SAMPLED_JOBS],
     "Effects that one admin action answers": [MAX_ANSWERED],
 }
 
 
 def test_documented_limits_match_the_code():
-    documented = {label: numbers(value) for label, value in rows((DOCS / "reference" / "limits.md").read_text())}
+    text = "\n".join((DOCS / "reference" / page).read_text() for page in ("limits.md", "interruptions.md"))
+    documented = {label: numbers(value) for label, value in rows(text)}
 
     sections = (JOBS, CLAIMS, EFFECTS, MESSAGES, CONNECTIONS, INTERRUPTIONS, CHILD_PROCESSES, MIGRATIONS, ADMIN)
     assert documented == {label: values for section in sections for label, values in section.items()}

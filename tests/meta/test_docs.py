@@ -148,7 +148,7 @@ def test_command_flags_and_defaults(name):
         flag: action
         for action in _actions(load_command_class("django_pgqueue", name).create_parser("manage.py", name))
         for flag in action.option_strings
-        if flag.startswith("--")
+        if flag.startswith("--") and not (action.dest == "health_file" and flag != "--health-file")  # abbreviations
     }
     paragraphs = section(REFERENCE / "commands.md", name).split("\n\n")
     rows = names("\n\n".join(each for each in paragraphs if each.startswith("| Flag |")))
@@ -198,7 +198,7 @@ def test_statuses_and_outcomes():
 def test_system_checks():
     text = (PACKAGE / "checks.py").read_text() + (PACKAGE / "execution" / "pooling_backends.py").read_text()
 
-    assert list(names((REFERENCE / "checks.md").read_text())) == sorted(
+    assert list(names(section(REFERENCE / "checks.md", "System checks"))) == sorted(
         f"django_pgqueue.{number}" for number in set(re.findall(r"(?:{PREFIX}|django_pgqueue)\.([EW]\d+)", text))
     )
 
@@ -227,9 +227,9 @@ def test_documented_model_attributes_exist(model):
 def test_kinds_of_problems():
     sources = [*(PACKAGE / "problems").glob("*.py"), *PACKAGE.glob("m*/**/doctor.py")]
     kinds = {kind for path in sources for kind in re.findall(r'Problem\(\s*"(\w+)"', path.read_text())}
-    computed = {"overdue_recovery", "overdue_expiry", "overdue_pruning"}
+    computed = {"overdue_recovery", "overdue_expiry", "overdue_pruning", "paused_group"}
 
-    assert set(names(section(DOCS / "operations" / "troubleshooting.md", "Problems"))) == kinds | computed
+    assert set(names(section(REFERENCE / "checks.md", "Problems"))) == kinds | computed
 
 
 def test_run_jobs_signature():

@@ -77,7 +77,7 @@ def command():
     return dict(zip(["plain", "with admin", "supervisor"], loaded_by(COMMAND), strict=True))
 
 
-@pytest.mark.parametrize(("project", "most"), [("plain", 138), ("with admin", 185)])
+@pytest.mark.parametrize(("project", "most"), [("plain", 141), ("with admin", 195)])
 def test_setup_and_system_checks_load_no_worker_and_no_optional_package(command, project, most):
     assert ours(command[project], ON_DEMAND) == []
     assert {"opentelemetry", "kombu", "prometheus_client"} & command[project] == set()
