@@ -1,5 +1,7 @@
 """Override and reset limits from the page of concurrency groups."""
 
+import math
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
@@ -15,6 +17,7 @@ from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
 from django_pgqueue.core.keys import UNLIMITED
+from django_pgqueue.core.overrides import Override
 from django_pgqueue.db.batches import bounded_waits
 from django_pgqueue.models import LaneCall
 from django_pgqueue.models.overrides import find_group, read_overrides
@@ -77,7 +80,7 @@ def override_view(model_admin: JobActionsAdmin, request: HttpRequest) -> HttpRes
         with suppress(ValueError):  # Submitting the form reports it.
             group = find_group(text, model_admin.database)
     if group and group.override:
-        initial = {**group.override.limits._asdict(), "note": group.override.note, **initial}
+        initial = _current_values(group.override) | initial
     form = OverrideForm(request.POST or None, initial=initial, label_suffix="")
     if form.is_valid():
         try:
@@ -91,6 +94,13 @@ def override_view(model_admin: JobActionsAdmin, request: HttpRequest) -> HttpRes
         "description": group and group.override and describe_override(group.override),
     }
     return TemplateResponse(request, "admin/django_pgqueue/job/override_limit.html", page)
+
+
+def _current_values(override: Override) -> dict[str, Any]:
+    values = {**override.limits._asdict(), "note": override.note}
+    if override.until:  # Otherwise, adjusting a temporary override would make it permanent.
+        values["duration"] = f"{max(1, math.ceil((override.until.timestamp() - time.time()) / 60))}m"
+    return values
 
 
 def _override(model_admin: JobActionsAdmin, request: HttpRequest, form: OverrideForm) -> LimitChange:
