@@ -11,6 +11,7 @@ from django_pgqueue.db.base import CHANNEL
 from django_pgqueue.db.limits import admission
 from django_pgqueue.db.notifications import KEYS_SQL
 from django_pgqueue.models import Job, JobDependency
+from django_pgqueue.overrides import override_limit
 from tests.support.helpers import (
     PATIENCE_SECONDS,
     claim_jobs,
@@ -60,6 +61,17 @@ def test_notification_is_sent_on_commit_with_only_the_queue_name():
         after = heard()
 
     assert (before, after) == ([], ["mail"])
+
+
+def test_an_override_notifies_a_queue_in_which_its_group_has_unfinished_jobs():
+    insert("done", lane="limit:a", lane_limit=1, queue_name="old")
+    insert("blocked", lane="limit:b", lane_limit=1, queue_name="other")
+    insert("running", lane="limit:a", lane_limit=1, queue_name="mail")
+
+    with listening() as heard:
+        override_limit("limit:a", max_running=2)
+
+        assert heard() == ["mail"]
 
 
 def test_rolled_back_enqueue_does_not_notify():

@@ -12,14 +12,25 @@ import re
 import psycopg
 import pytest
 
-from django_pgqueue.db import actions, edits, effects, expiry, health, leases, paused_tasks, pruning, rescheduling
+from django_pgqueue.db import (
+    actions,
+    backlog,
+    edits,
+    effects,
+    expiry,
+    health,
+    leases,
+    paused_tasks,
+    pruning,
+    rescheduling,
+)
 from django_pgqueue.db import claim as claiming
 from django_pgqueue.db import enqueue as enqueueing
 from django_pgqueue.db import finalize as finalizing
 from django_pgqueue.db import scan as scan
 from django_pgqueue.db.base import CANCEL_CHANNEL
 from django_pgqueue.db.job_columns import OPTIONAL
-from django_pgqueue.db.limits import admission, blocked_jobs, repair
+from django_pgqueue.db.limits import admission, blocked_jobs, overrides, repair
 from django_pgqueue.db.limits import state as lane_state
 from tests.support.helpers import new_job, sql, worker_session
 from tests.support.plans import EXPLAIN, Plan, copy_tables, fill
@@ -421,6 +432,28 @@ def test_admission_writes_by_the_primary_key(lines):
     ids = lines.ids("blocked", 5)
     check(lines, admission.ADMIT_SQL, {"ids": ids, "versions": "{}", "rooms": "{}"}, job=[PRIMARY_KEY], buffers=200)
     check(lines, admission.REVOKE_SQL, {"ids": ids, "groups": ["order:3"]}, job=[PRIMARY_KEY], buffers=200)
+
+
+def test_an_override_reads_only_a_few_jobs_of_its_group(lines):
+    values = {"group": "order:3", "groups": ["order:3"], "id": None, "limit": 5}
+    for statement in (
+        admission.REVOCABLE_SQL,
+        overrides.DECLARED_SQL,
+        overrides.ACTIVE_SQL,
+        overrides.REQUEST_CHECKS_SQL,
+    ):
+        check(lines, statement, values, job=[LANE], buffers=300, sort=True, join=True)
+
+
+def test_the_backlog_is_sampled_from_the_partial_indexes(lines):
+    values = {"queue_names": ["queue 0"], "priorities": [0], "groups": ["order:3"], "ready": [1], "limit": 10}
+    for statement, index in [
+        (backlog.DUE_SQL, PENDING),
+        (backlog.LATER_SQL, PENDING),
+        (backlog.BLOCKED_SQL, LANE),
+        (backlog.RUNNING_SQL, RUNNING),
+    ]:
+        check(lines, statement, values, job=[index], buffers=200, sort=True, join=True)
 
 
 def test_wait_reason_uses_the_group_index(lines):

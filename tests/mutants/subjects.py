@@ -57,7 +57,7 @@ TESTS = {
     "db/limits/admission.py": _LIMITS,
     "db/limits/state.py": _LIMITS,
     "db/limits/offers.py": _LIMITS,
-    "db/limits/overrides.py": ("db/limits/test_overrides.py", "commands/test_limits.py"),
+    "db/limits/overrides.py": ("db/limits/test_overrides.py", "commands/test_limits.py", _NOTIFICATIONS),
     "db/limits/refunds.py": _LIMITS,
     "db/limits/repair.py": _LIMITS,
     "db/limits/updates.py": _LIMITS,

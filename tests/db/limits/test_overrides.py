@@ -5,6 +5,7 @@ from django.core.management import call_command
 from django.db import connection, transaction
 
 from django_pgqueue.core.keys import Group
+from django_pgqueue.core.limits import OVERRIDE_RANK
 from django_pgqueue.core.outcomes import Retried
 from django_pgqueue.db.limits import blocked_jobs, overrides, repair
 from django_pgqueue.models import Job, LaneCall
@@ -93,8 +94,30 @@ def test_a_reset_keeps_other_overrides():
         override_limit(group.name, max_running=0)
 
     reset_limit(TWO.name)
+    enqueue_in([ONE])
 
     assert claim_all() == [released]
+    assert overrides.active(connection, [TWO.name]) == []
+
+
+def test_a_pause_is_not_checked_again_for_jobs_that_stay_admitted():
+    chosen, _ = enqueue_in([TWO, ONE])
+    Job.objects.get(pk=chosen).start_anyway()
+    admit()
+
+    override_limit(TWO.name, max_running=0)
+    admit()
+
+    assert not LaneCall.objects.filter(rank=OVERRIDE_RANK).exists()
+
+
+def test_only_unfinished_jobs_count_as_members():
+    enqueue_in([TWO])
+    run_next()
+
+    override_limit(TWO.name, max_running=1)
+
+    assert [each.job_id for each in overrides.active(connection)] == [None]
 
 
 @pytest.mark.parametrize("lock", ["job", "group"])
