@@ -31,7 +31,7 @@ __all__ = ["LimitChange", "Limits", "Override", "Rate", "list_overrides", "overr
 
 class LimitChange(NamedTuple):
     """
-    The *old* and *new* limits of *group*, whose secrets are masked. *warnings* say where the new ones have no effect.
+    The *old* and *new* limits of *group*, whose secrets are masked. *warnings* name effects that may be unexpected.
 
     *may_exceed_declared* is true unless the new limits are known to allow no more than those in the code.
     """
@@ -79,7 +79,8 @@ def override_limit(
     per_second = limits.rate.per_second if limits.rate else None
     with transaction.atomic(using):
         overrides.store(connections[using], found.name, limits.max_running, per_second, seconds, details)
-    new, warnings = limits.applied_to(found.declared), list(_warnings(found, limits, using))
+    new = limits.applied_to(found.declared)
+    warnings = [*_warnings(found, limits, seconds, using), *_rate_warnings(found, new, rate)]
     return LimitChange(found.label, found.limits, new, limits.may_exceed(found.declared), warnings)
 
 
@@ -119,17 +120,33 @@ def _parse_limits(group: FoundGroup, max_running: int | None, text: str | None) 
     rate = Rate(*parsing.parse_rate(text))
     if group.declared and group.declared.rate:
         return Limits(max_running, rate.exactly_within(group.declared.rate.seconds))
+    if group.declared and max_running is None and group.limits.max_running == 0:
+        raise ValueError(
+            gettext("This group declares no rate, so it would resume at full speed. Specify how many jobs may run.")
+        )
     return Limits(max_running, Rate(*keys.parse_rate(text)))
 
 
-def _warnings(group: FoundGroup, limits: Limits, using: str) -> Iterator[str]:
+def _warnings(group: FoundGroup, limits: Limits, seconds: float | None, using: str) -> Iterator[str]:
     if not group.has_jobs:
         yield gettext("No unfinished job has this group. Check its name; the override applies to future jobs.")
-    if limits.rate and not group.declared:
-        yield gettext("The rate applies only if the jobs declare one, and is rounded to whole starts in their period.")
-    elif limits.rate and group.declared and not group.declared.rate:
-        yield gettext("This group declares no rate, so the new rate has no effect.")
+    earlier = group.override
+    if earlier and earlier.until is None and not earlier.is_pause and (seconds or limits.max_running == 0):
+        text = gettext("The earlier override, “%(limit)s”, won't return when this one ends.")
+        yield text % {"limit": earlier.limits}
     if group.is_ordered:
         yield gettext("An ordered job that is already retrying, snoozed or postponed continues.")
     if workers := workers_that_ignore_overrides(using):
         yield gettext("Workers of an earlier release ignore overrides: %(workers)s.") % {"workers": ", ".join(workers)}
+
+
+def _rate_warnings(group: FoundGroup, enforced: Limits, given: str | None) -> Iterator[str]:
+    if given is None:
+        return
+    if group.declared is None:
+        yield gettext("The rate applies only if the jobs declare one, and is rounded to whole starts in their period.")
+    elif enforced.rate is None:
+        yield gettext("This group declares no rate, so the new rate has no effect.")
+    elif enforced.rate.starts > Rate(*parsing.parse_rate(given)).starts:
+        text = gettext("This group counts its starts as %(rate)s, so %(starts)s jobs can start in quick succession.")
+        yield text % {"rate": enforced.rate, "starts": enforced.rate.starts}

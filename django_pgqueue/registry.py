@@ -38,6 +38,8 @@ from .core.loggers import keeping_loggers_enabled
 from .core.outcomes import ErrorRecord
 from .exceptions import Interruption, PgQueueError
 
+NATIVE_PREFIX = "native:"  # In a filter, this excludes the tasks of the same name that a `TaskSource` provides.
+
 logger = logging.getLogger("django_pgqueue")
 
 # A tasks module that fails to import one of these was written for another task queue.
@@ -164,6 +166,8 @@ def name_of(task_path: str) -> str:
 
 def paths_named(name: str) -> list[str]:
     """Return the stored paths that an operator may mean by *name*, which can lack the prefix of a `TaskSource`."""
+    if name.startswith(NATIVE_PREFIX):
+        return [name.removeprefix(NATIVE_PREFIX)]
     return [name, *(f"{prefix}:{name}" for prefix in _sources())]
 
 

@@ -19,6 +19,7 @@ from django_pgqueue.core.states import Status
 from django_pgqueue.db.base import Connection, fetch
 from django_pgqueue.models.calls import calls_by_id
 from django_pgqueue.models.search import UNKNOWN_FINGERPRINT, with_last_error
+from django_pgqueue.models.task_paths import exact_name
 
 from .display import relative_time
 
@@ -142,7 +143,7 @@ class Group(NamedTuple):
     @property
     def query(self) -> str:
         """The query string that filters the job list to this group."""
-        values = {"status": Status.FAILED.value, "task": self.task_path, "fingerprint": self.fingerprint}
+        values = {"status": Status.FAILED.value, "task": exact_name(self.task_path), "fingerprint": self.fingerprint}
         return f"?{urlencode(values)}"
 
 

@@ -20,6 +20,7 @@ from django_pgqueue.core.formatting import HOUR, format_count, format_duration, 
 from django_pgqueue.db.backlog import Backlog
 from django_pgqueue.db.base import is_lock_conflict
 from django_pgqueue.models.stats import TaskSummary
+from django_pgqueue.models.task_paths import exact_name
 from django_pgqueue.monitoring.tasks import read_tasks_and_backlog
 from django_pgqueue.problems.detection import locked_tables, read_transaction
 
@@ -146,14 +147,14 @@ def _row(task: TaskSummary, backlog: Backlog, columns: list[str]) -> TaskRow:
     cells = []
     for state, count in backlog.of(task.task_path).items():
         may_have_jobs = (count or state in backlog.lower_bounds) and task.task_path != OTHERS
-        query = urlencode({"task": task.task_path, "status": state}) if may_have_jobs else ""
+        query = urlencode({"task": exact_name(task.task_path), "status": state}) if may_have_jobs else ""
         cells.append(Cell(state, BACKLOG_LABELS[state], format_count(count), is_zero=not count, query=query))
     for name in columns:
         column = COLUMNS[name]
         value = column.value(task.counts)
         text = "\N{EN DASH}" if value is None else column.format(value)
         cells.append(Cell(name, column.label, text, is_zero=not value))
-    query = "" if task.task_path == OTHERS else urlencode({"task": task.task_path})
+    query = "" if task.task_path == OTHERS else urlencode({"task": exact_name(task.task_path)})
     name = registry.name_of(task.task_path)
     return TaskRow(name, task.task_path, query, task.counts.failed > 0, cells, _trend(task.trend))
 

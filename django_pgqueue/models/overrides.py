@@ -78,7 +78,7 @@ def _name_of(text: str, using: str) -> str:
     if text.startswith(ID_PREFIX) and is_id(text[1:]):
         if name := Job.objects.using(using).filter(pk=int(text[1:])).values_list("lane", flat=True).first():
             return name
-        raise ValueError(gettext("Job %(job)s is not in a concurrency group.") % {"job": text[1:]})
+        raise ValueError(gettext("Job %(job)s doesn't exist, or is not in a concurrency group.") % {"job": text[1:]})
     if text.startswith(TOKEN_PREFIX):
         for each in overrides.active(connections[using]):
             if each.details.get("token") == key:

@@ -176,8 +176,8 @@ class _Word:
 
 
 def group_search(job: Any, call: Call) -> str:
-    """Return the search for the concurrency group of *job*. It doesn't name a group that is a secret."""
-    return f"{GROUP_PREFIX}{job.lane if call.scrub(job.lane) == job.lane else f'{ID_PREFIX}{job.pk}'}"
+    """Return the search for the group of *job*. It doesn't name one that is a secret, or that a search would strip."""
+    return f"{GROUP_PREFIX}{job.lane if call.scrub(job.lane).strip() == job.lane else f'{ID_PREFIX}{job.pk}'}"
 
 
 def with_last_error(jobs: models.QuerySet, column: str, value: str) -> models.QuerySet:

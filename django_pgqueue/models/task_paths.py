@@ -24,6 +24,12 @@ def paths_called(name: str, paths: Iterable[str]) -> set[str]:
     return {path for path in paths if path in full_names or registry.name_of(path) == name}
 
 
+def exact_name(path: str) -> str:
+    """Return the value of a task filter that selects *path*, but not a Celery task of that name."""
+    has_namesake = any(other in task_paths() for other in registry.paths_named(path)[1:])
+    return registry.NATIVE_PREFIX + path if has_namesake else path
+
+
 def resolve_task_name(name: str, paths: Collection[str], current_path: Callable[[str], str] = str) -> str | None:
     """
     Return the one of *paths* that is called *name*, if any. Raise ``ValueError`` for several, unless one is *name*.

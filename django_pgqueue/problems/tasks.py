@@ -13,7 +13,7 @@ from django_pgqueue.core.task_options import effective_timeout
 from django_pgqueue.core.text import manage_command
 from django_pgqueue.db.health import COUNT_LIMIT, FailingTask, JobOfUnknownTask, LongJob
 from django_pgqueue.db.paused_tasks import PausedTask
-from django_pgqueue.models.task_paths import task_paths
+from django_pgqueue.models.task_paths import exact_name
 
 from .problem import Link, Problem, Severity, format_timestamp, jobs_page, names, quoted, with_command
 
@@ -33,13 +33,14 @@ def failing_tasks(tasks: Sequence[FailingTask]) -> Iterator[Problem]:
         }
         if task.dead_letters:
             cause = _filter_for_cause(task, tasks)
-            filters = {"status": "failed", "task": task.task_path, **cause}  # the command changes what the link lists
+            # The command changes what the link lists.
+            filters = {"status": "failed", "task": exact_name(task.task_path), **cause}
             remedy: str = with_command(
                 gettext("Read the traceback, fix the cause, and requeue the jobs: %(command)s"),
                 manage_command("pgqueue requeue", backend=task.backend, **filters),
             )
         else:
-            filters = {"status": "retrying", "task": task.task_path}
+            filters = {"status": "retrying", "task": exact_name(task.task_path)}
             remedy = gettext("The jobs will be retried automatically. Read the traceback and fix the cause.")
         yield Problem("failing_task", Severity.ERROR, text, remedy, jobs_page(**filters))
 
@@ -76,7 +77,8 @@ def long_jobs(jobs: Sequence[LongJob]) -> Iterator[Problem]:
             ),
             manage_command("pgqueue stack", job.id, backend=job.backend),
         )
-        yield Problem("long_job", Severity.WARNING, text, remedy, jobs_page(status="running", task=job.task_path))
+        link = jobs_page(status="running", task=exact_name(job.task_path))
+        yield Problem("long_job", Severity.WARNING, text, remedy, link)
 
 
 def _allowed_seconds(job: LongJob) -> float:
@@ -93,17 +95,15 @@ def unknown_task(job: JobOfUnknownTask, backend: str) -> Problem:
         "queue": quoted(job.queue_name),
         "reason": job.reason.rstrip("."),
     }
-    # --task also selects a Celery task of that name, which may be the one that workers know.
-    has_namesake = any(path in task_paths() for path in registry.paths_named(job.task_path)[1:])
-    filters = {"task": job.task_path, **({"search": "UnknownTask"} if has_namesake else {})}
+    task = exact_name(job.task_path)
     remedy = with_command(
         gettext(
             "Fix the error and restart the workers; the jobs then run within ten minutes. If the task was removed "
             "permanently, cancel its remaining jobs: %(command)s"
         ),
-        manage_command("pgqueue cancel", backend=backend, **filters),
+        manage_command("pgqueue cancel", backend=backend, task=task),
     )
-    return Problem("unknown_task", Severity.ERROR, text, remedy, jobs_page(task=job.task_path))
+    return Problem("unknown_task", Severity.ERROR, text, remedy, jobs_page(task=task))
 
 
 def dead_letters(count: int, last_at: datetime) -> Problem:

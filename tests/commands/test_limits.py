@@ -36,6 +36,7 @@ def _groups():
         (f"{TWO.name} --rate 1/s", "2 running", "2 running", "declares no rate"),
         (f"{ORDER.name} --max-running 0", "1 running", "paused", "already retrying"),
         (f"{RATE.name} --rate 120/h", "100 running, 3/m", "100 running, 2/m", ""),
+        (f"{RATE.name} --rate 1/s", "100 running, 3/m", "100 running, 60/m", "60 jobs can start in quick succession"),
         (f"{TEN_A_MINUTE.name} --rate 30/m", "1/6s", "3/6s", ""),
         (f"{SEVEN_A_MINUTE.name} --rate 14/m", "1/8.571s", "2/8.571s", ""),
         ("limit:typo --max-running 1", "as declared", "1 running", "No unfinished job has this group"),
@@ -96,6 +97,32 @@ def test_an_override_is_visible_everywhere(pgqueue, admin, number, kind):
     assert (row["group"], row["max_running"], row["rate"], row["set_by"]) == (TWO.name, number, None, "ann")
     metrics = {each.name: each.samples[0][1:3] for each in StatsCollector().collect() if each.samples}
     assert (metrics["pgqueue_limit_overrides"], metrics["pgqueue_paused_groups"]) == (({}, 1), ({}, 1 - number))
+
+
+def test_a_rate_without_effect_does_not_end_a_pause(pgqueue):
+    override_limit(TWO.name, max_running=0)
+
+    with pytest.raises(CommandError, match="resume at full speed"):
+        pgqueue("limit", TWO.name, "--rate", "1/s")
+
+    assert TWO.name not in {job.lane for job in Job.objects.claim("worker", 9)}
+
+
+@pytest.mark.parametrize(("max_running", "duration", "is_lost"), [(0, None, True), (1, "1h", True), (1, None, False)])
+def test_the_reply_says_that_a_permanent_limit_will_not_return(max_running, duration, is_lost):
+    override_limit(TWO.name, max_running=9)
+
+    change = override_limit(TWO.name, max_running=max_running, duration=duration)
+
+    assert any("“9 running”, won't return" in warning for warning in change.warnings) == is_lost
+
+
+def test_a_key_that_ends_with_a_space_links_to_its_jobs(admin):
+    ids = enqueue_in([Group("limit:acme ", 1)] * 2)
+
+    query = admin.get(f"{LIST}groups/").context["groups"][0].query
+
+    assert sorted(job.pk for job in admin.get(f"{LIST}?{query}").context["cl"].result_list) == ids
 
 
 def test_an_old_worker_gets_a_warning(pgqueue):

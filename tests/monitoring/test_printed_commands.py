@@ -4,6 +4,7 @@ import ast
 import shlex
 from io import StringIO
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from django.core.management import call_command, load_command_class
@@ -13,7 +14,7 @@ from django_pgqueue import registry
 from django_pgqueue.compat import task_backends
 from django_pgqueue.db import health, paused_queues, paused_tasks
 from django_pgqueue.db.limits.blocked_jobs import StalledGroup
-from django_pgqueue.models import Job
+from django_pgqueue.models import Job, task_paths
 from django_pgqueue.monitoring import doctor
 from django_pgqueue.overrides import override_limit
 from django_pgqueue.problems import blocked_jobs, jobs, tasks, workers
@@ -27,10 +28,11 @@ from tests.support.rows import HOUR, ago, from_now
 pytestmark = pytest.mark.django_db(transaction=True)
 
 ODD_NAME = "-it's a, b"
+CELERY = Mock(task_names=list, find=Mock(side_effect=registry.UnknownTask))
 
 
-def dead_letter(fingerprint, error_class="api.HTTPError"):
-    job = make_job("failed", finished_at=ago(1), args=[1, 2])
+def dead_letter(fingerprint, error_class="api.HTTPError", **columns):
+    job = make_job("failed", finished_at=ago(1), args=[1, 2], **columns)
     make_attempt(job, fingerprint=fingerprint, error_class=error_class, ended_at=ago(1))
     return job.pk
 
@@ -52,7 +54,10 @@ def failing_tasks():
         "Interrupted.": {dead_letter("", "django_pgqueue.exceptions.Interrupted")},
     }
     found = {problem.text.rpartition(": ")[2]: problem for problem in problems("failing_task")}
-    return [(found[cause], ids) for cause, ids in causes.items()]
+    yield from [(found[cause], ids) for cause, ids in causes.items()]
+
+    native, _ = (dead_letter("e", task_path=path) for path in ("old.task", "celery:old.task"))
+    yield next(each for each in problems("failing_task") if "native:" in each.remedy), {native}
 
 
 def unknown_task():
@@ -153,8 +158,8 @@ def run(remedy):
 @pytest.mark.parametrize("name", functions_that_print_commands())
 def test_a_printed_command_is_accepted_and_changes_only_its_jobs(name, monkeypatch):
     monkeypatch.setattr(Job, "stack", lambda job: "")
-    monkeypatch.setattr(registry, "paths_named", lambda name: [name, f"celery:{name}"])
-    monkeypatch.setattr(tasks, "task_paths", lambda: {"celery:old.task"})
+    monkeypatch.setattr(registry, "_sources", lambda: {"celery": CELERY})
+    monkeypatch.setattr(task_paths, "task_paths", lambda: {"celery:old.task"})
     for status in ("pending", "running", "failed"):
         make_job(status, args=[1, 2])
 
