@@ -114,7 +114,7 @@ def test_no_page_shows_a_secret(admin, planted, monkeypatch):
     others = {name for name in page_names(get_resolver().url_patterns) if name.startswith("django_pgqueue")} - visited
     for name in others:  # none of them has content of its own
         assert re.search(
-            r"_(add|delete|switch_on|switch_off|run_now|run_again|requeue\w*|\w*hold|cancel|discard|start_anyway|resume_task)$",
+            r"_(add|delete|switch_on|switch_off|run_now|run_again|requeue\w*|\w*hold|cancel|discard|start_anyway|resume_task|reset_limit)$",
             name,
         )
 

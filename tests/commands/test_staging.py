@@ -107,7 +107,9 @@ def test_the_commands_on_the_page_work_and_uninstall_everything(monkeypatch):
 
     try:
         for line in lines:
-            call_command(*shlex.split(line.replace("shop.tasks.send_receipt", tasks.add.module_path))[2:])
+            call_command(
+                *shlex.split(line.replace("shop.tasks.send_receipt", tasks.add.module_path), comments=True)[2:]
+            )
         left = here(
             "SELECT relname FROM pg_class WHERE relname LIKE '%pgqueue%'"
             " UNION SELECT proname FROM pg_proc WHERE proname LIKE '%pgqueue%'"
@@ -115,4 +117,4 @@ def test_the_commands_on_the_page_work_and_uninstall_everything(monkeypatch):
     finally:
         call_command("migrate", verbosity=0)
 
-    assert len(lines) == 12 and left == []
+    assert len(lines) == 16 and left == []

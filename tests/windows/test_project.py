@@ -56,7 +56,7 @@ def test_every_subcommand_works_with_redirected_output(dead_letter, flags):
     later = tasks.plain.using(run_after=datetime(3100, 1, 1, tzinfo=UTC)).enqueue("later").id
     lines = [
         *("pause Łódź", "list", "stats", "doctor", "schedules", "effects", "workers", "resume Łódź"),
-        *("pause-task plain --note Łódź", "resume-task plain"),
+        *("pause-task plain --note Łódź", "resume-task plain", "limit limit:Łódź --max-running 1", "limit"),
         *(f"edit-waiting {later} --set note=Żary", f"reschedule {later} --to 2h"),
         *(f"show {dead_letter}", f"show {later}", f"run-now {later}", f"start-anyway {dependent}"),
         *(f"{action} {waiting}" for action in ("hold", "unhold", "cancel", "requeue", "run", "run-again")),
