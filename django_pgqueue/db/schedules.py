@@ -45,12 +45,22 @@ SELECT (
        clock_timestamp()
 """
 
-STATES_SQL = """
+# OFFSET 0 forces one index lookup per schedule. If the statistics date from when the table was empty, a plain join
+# reads all progress rows for each schedule.
+_PROGRESS_SQL = """
+LATERAL (
+    SELECT planned_for, next_at, last_at, skipped_at
+      FROM django_pgqueue_scheduleprogress
+     WHERE schedule_id = schedule.id
+    OFFSET 0
+) AS progress"""
+
+STATES_SQL = f"""
 SELECT schedule.id, name, fingerprint, is_enabled AND retired_at IS NULL, retired_at IS NOT NULL, changed_at,
        expression, every_seconds, time_zone, planned_for, next_at, GREATEST(last_at, skipped_at),
        CASE WHEN fingerprint = 'renamed' THEN task_path END
   FROM django_pgqueue_schedule AS schedule
-  LEFT JOIN django_pgqueue_scheduleprogress ON schedule_id = schedule.id
+  LEFT JOIN {_PROGRESS_SQL} ON true
  WHERE backend = %(backend)s
 """
 
@@ -178,13 +188,12 @@ SELECT schedule_id
 
 # `planned_for` differs if the schedule was enabled, disabled, replaced or given another timing after its next tick
 # was planned. That tick is then planned again instead of being enqueued.
-DUE_SQL = """
+DUE_SQL = f"""
 SELECT schedule.id, name, fingerprint, expression, every_seconds, time_zone, missed, next_at, clock_timestamp(),
        overlap AND keys ->> 'job_key' IS NULL, queue_name <> ''
   FROM django_pgqueue_schedule AS schedule
-  JOIN django_pgqueue_scheduleprogress ON schedule_id = schedule.id
+ CROSS JOIN {_PROGRESS_SQL}
  WHERE schedule.id = ANY(%(ids)s::bigint[])
-   AND schedule_id = ANY(%(ids)s::bigint[])  -- or a merge join would read the whole index for each batch
    AND planned_for = changed_at
 """
 

@@ -620,12 +620,25 @@ def test_rolling_back_a_rename_never_activates_both_schedules(worker, releases):
     assert Schedule.objects.get(name=OLD_NAME).task_path == OLD_NAME
 
 
+@pytest.fixture(params=["TRUNCATE", "ANALYZE"], ids=["size unknown", "analyzed while empty"])
+def stale_statistics(request):
+    """Give the schedule tables known planner statistics, and keep autovacuum from changing them."""
+    tables = "django_pgqueue_schedule, django_pgqueue_scheduleprogress"
+    here(f"TRUNCATE {tables}")
+    ScheduleProgress.objects.create(schedule=make_schedule(), planned_for=now())
+    here(f"ANALYZE {tables}")  # Only a table with rows loses the column statistics of earlier tests.
+    Schedule.objects.all().delete()
+    here(f"{request.param} {tables}")
+    with second_connection() as other:
+        sql(other, f"BEGIN; LOCK TABLE {tables} IN SHARE UPDATE EXCLUSIVE MODE")
+        yield
+
+
 @pytest.mark.system
+@pytest.mark.usefixtures("stale_statistics")
 def test_the_rows_read_for_a_due_schedule_do_not_grow_with_their_number(worker):
     count = 2_000
     serving = worker(declares=dict.fromkeys(map(str, range(count)), definition()))
-    serving.work()
-    ScheduleProgress.objects.update(next_at=make_tick("0"))
 
     def rows_read():
         here("SELECT pg_stat_force_next_flush()")
@@ -634,6 +647,11 @@ def test_the_rows_read_for_a_due_schedule_do_not_grow_with_their_number(worker):
             "SELECT sum(seq_tup_read + idx_tup_fetch) FROM pg_stat_user_tables WHERE relname ~ 'pgqueue_schedule'"
         )[0][0]
 
+    before = rows_read()
+    serving.work()
+    assert rows_read() - before < 20 * count
+
+    ScheduleProgress.objects.update(next_at=make_tick("0"))
     before = rows_read()
     serving.work()
 
