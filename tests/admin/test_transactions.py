@@ -8,6 +8,7 @@ from django.db import connections, transaction
 from django.urls import path
 
 from django_pgqueue.admin import JobAdmin, register_all
+from django_pgqueue.admin.transactions import is_own_action
 from django_pgqueue.models import Job
 from tests.support.admin_pages import LIST, make_job
 
@@ -60,3 +61,13 @@ def test_only_our_own_actions_leave_the_transaction(admin, settings, monkeypatch
     admin.post(LIST + page.format(job.pk), {"action": action, "_selected_action": job.pk})
 
     assert seen == [{"default": is_atomic, "other": True}]
+
+
+def test_reading_a_page_and_saving_an_editable_list_keep_the_transaction(rf, admin_user):
+    def is_exempt(request, *methods):
+        request.user = admin_user
+        return is_own_action(JobAdmin(Job, AdminSite()), request, methods)
+
+    assert is_exempt(rf.post(LIST, {"action": "cancel"}), "changelist_view")
+    assert not is_exempt(rf.post(LIST, {"action": "cancel", "_save": ""}), "changelist_view")
+    assert not is_exempt(rf.get(f"{LIST}tasks/"))

@@ -253,6 +253,14 @@ def test_only_a_time_that_has_moved_slightly_is_run_late(old, new, expected):
     assert first_tick_of_successor(cron(new), old, planned=old.next(now), last=None, now=now) == utc(expected)
 
 
+def test_a_last_run_from_a_wrong_clock_does_not_delay_the_new_definition():
+    old, new, now = cron("0 3 * * *"), cron("30 3 * * *"), utc("2026-05-05T01:00")
+
+    first = first_tick_of_successor(new, old, planned=old.next(now), last=utc("2030-01-01T03:00"), now=now)
+
+    assert first == utc("2026-05-05T03:30")
+
+
 @pytest.mark.parametrize(("expression", "period"), [("{0.minute} {0.hour} * * *", 24 * 60), ("{0.minute} * * * *", 60)])
 def test_small_moves_and_rollbacks_neither_skip_nor_double_a_run(expression, period):
     rng, minute = random.Random(7), timedelta(minutes=1)

@@ -5,13 +5,17 @@ import re
 
 import pytest
 from django.core.management import CommandError
+from django.db import connection
 
 from django_pgqueue.core.keys import UNLIMITED, Group
+from django_pgqueue.db.limits import overrides
 from django_pgqueue.models import Job, Worker
 from django_pgqueue.monitoring.prometheus import StatsCollector
 from django_pgqueue.overrides import list_overrides, override_limit
+from django_pgqueue.problems.overrides import SHOWN_OVERRIDES
 from tests.support.admin_pages import LIST, OVERVIEW, messages_of, text_of
 from tests.support.app import lane_tasks, override_tasks
+from tests.support.helpers import actor
 from tests.support.limits import ONE, ORDER, RATE, TWO, enqueue_in, run_next
 from tests.support.monitoring import findings, problems, register_fake_worker, run_checks
 
@@ -183,3 +187,32 @@ def test_in_the_admin_exceeding_the_declared_limit_needs_a_permission(make_staff
 
     assert ("permission start_job" in text_of(post())) == needs_start_job == (not list_overrides())
     assert "and is now" in messages_of(post("start_job"))[0][1] and list_overrides()
+
+
+@pytest.mark.system
+def test_the_admin_does_not_wait_for_a_transaction_that_changes_the_same_limit(admin):
+    with actor() as other, other.transaction():
+        overrides.store(other, TWO.name, 1, None, None, {})
+
+        response = admin.post(f"{LIST}groups/override/", {"group": TWO.name, "max_running": 0})
+
+    assert "Another transaction is changing this limit" in text_of(response)
+    assert [each.limits.max_running for each in list_overrides()] == [1]
+
+
+def test_an_override_can_be_reset_after_a_deploy_has_removed_the_limit(pgqueue):
+    path = lane_tasks.without_key.module_path
+    overrides.store(connection, f"task:{path}", 0, None, None, {})
+
+    pgqueue("limit", path, "--reset")
+
+    assert list_overrides() == []
+
+
+def test_many_overrides_are_counted_and_hide_no_pause():
+    override_limit(TWO.name, max_running=0)
+    for number in range(SHOWN_OVERRIDES + 2):
+        override_limit(f"limit:{number}", max_running=1)
+
+    assert len(problems("paused_group")) == 1
+    assert problems("limit_override")[-1].text.endswith("have an override: 3.")

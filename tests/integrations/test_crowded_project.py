@@ -88,9 +88,14 @@ def test_jobs_run_once_in_their_tenants_through_an_upgrade(directory, services):
     (directory / "sentry").write_text("")
     ticks, connections_before = count("task_path ~ 'tick'"), redis_connections()
 
+    pooled.run(*DJANGO, "pgqueue", "limit", "order:shop", "--max-running", "0")
     caller = InThread(lambda: pooled.run("python", "scenario.py", "enqueue_and_wait", *TENANTS))
     wait_until(lambda: (directory / "enqueued").exists() or not caller.is_running, "the calls")
     with pooled.running(*DJANGO, "runworker"):
+        wait_until(lambda: not count("status NOT IN ('done', 'failed') AND task_path !~ 'tick|keyed'"), "other jobs")
+        assert count("status = 'blocked' AND lane = 'order:shop'") == 20
+        assert '"limited": 20' in pooled.run(*DJANGO, "pgqueue", "stats", "--by-task", "--json")
+        pooled.run(*DJANGO, "pgqueue", "limit", "order:shop", "--reset")
         statuses = json.loads(caller.result().splitlines()[-1])
         wait_until(lambda: count("task_path ~ 'tick' AND status = 'done'") > ticks, "a scheduled job")
         problems = json.loads(direct.run("sh", "-c", "python -m django pgqueue doctor --json 2>/dev/null; true"))

@@ -6,12 +6,14 @@ from io import StringIO
 import pytest
 from django.core.management import call_command
 
+from django_pgqueue.admin import task_stats
 from django_pgqueue.core.keys import Group
 from django_pgqueue.db import backlog
 from django_pgqueue.db.limits import blocked_jobs
 from tests.support.admin_pages import LIST, make_job, shown_ids, text_of
 from tests.support.helpers import enqueue_jobs
 from tests.support.limits import ONE, TWO, admit, enqueue_in, member
+from tests.support.monitoring import append
 from tests.support.rows import HOUR, from_now
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("in_english")]
@@ -65,3 +67,12 @@ def test_a_busy_group_is_found_among_many(monkeypatch):
     flood = by_task()["a.flood"]
 
     assert (flood["due"], flood["limited"], flood["lower_bounds"]) == (1, 29, ["limited", "retrying"])
+
+
+def test_a_task_with_a_backlog_is_not_cut_off(admin, monkeypatch):
+    monkeypatch.setattr(task_stats, "SHOWN_TASKS", 1)
+    append(task_path="shop.frequent", done=9)
+    append(task_path="shop.rare", done=1)
+    make_job(task_path="shop.flood")
+
+    assert [row.name for row in admin.get(f"{LIST}tasks/").context["tasks"]] == ["frequent", "flood"]
