@@ -232,13 +232,15 @@ SELECT count(*), max(finished_at)
   ) AS newest
 """
 
-# The table is small and needs no index.
+# The table is small and needs no index. OFFSET 0 keeps the join linear with stale statistics, as in `schedules`.
 FAILING_SCHEDULES_SQL = """
 SELECT schedule.id, schedule.name, progress.problem,
        EXTRACT(EPOCH FROM clock_timestamp() - progress.next_at)::float8, schedule.backend,
        jsonb_build_array(task_path, args, kwargs, keys -> 'metadata')::text
   FROM django_pgqueue_schedule AS schedule
-  JOIN django_pgqueue_scheduleprogress AS progress ON progress.schedule_id = schedule.id
+ CROSS JOIN LATERAL (
+           SELECT problem, next_at FROM django_pgqueue_scheduleprogress WHERE schedule_id = schedule.id OFFSET 0
+       ) AS progress
  WHERE schedule.is_enabled
    AND schedule.retired_at IS NULL
    AND schedule.backend <> ALL(%(ignored)s::text[])

@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 
 from django_pgqueue import registry
-from django_pgqueue.db import declarations
+from django_pgqueue.db import declarations, health
 from django_pgqueue.db import schedules as schedule_statements
 from django_pgqueue.db.connection import WatchedConnection
 from django_pgqueue.models import Job, Schedule, ScheduleProgress
@@ -649,6 +649,7 @@ def test_the_rows_read_for_a_due_schedule_do_not_grow_with_their_number(worker):
 
     before = rows_read()
     serving.work()
+    assert health.failing_schedules(serving.session.connection, 60) == []
     assert rows_read() - before < 20 * count
 
     ScheduleProgress.objects.update(next_at=make_tick("0"))
