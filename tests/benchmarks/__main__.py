@@ -37,6 +37,7 @@ from . import (  # noqa: E402
     network,
     notify,
     orm,
+    paused,
     queues,
     waiting,
 )
@@ -66,6 +67,7 @@ BENCHMARKS = {
     "network": Benchmark(network.cases, add_ratios=network.add_ratios),
     "queues": Benchmark(queues.cases, idle.settings, queues.add_ratios),
     "memory": Benchmark(memory.cases),
+    "paused": Benchmark(paused.cases),
     "horizon": Benchmark(horizon.cases, horizon.settings),
     "backlog": Benchmark(backlog.cases, add_ratios=backlog.add_ratios),
     "idle": Benchmark(idle.cases, idle.settings),

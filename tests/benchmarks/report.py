@@ -49,6 +49,8 @@ COLUMNS = {
     "failed_attempts": "failed attempts",
     "logins_per_job": "logins per job",
     "round_trips_per_job": "round trips/job",
+    "wal_bytes_per_job": "WAL, bytes/job",
+    "resumed_per_s": "resumed jobs/s",
     "buffers_per_job": "buffers/job",
     "claim_1_ms": "claim of 1, ms",
     "claim_100_ms": "claim of 100, ms",
@@ -63,6 +65,7 @@ COLUMNS = {
     "transactions_per_job": "transactions/job",
     "cpu_percent": "CPU, %",
     "pss_mb": "PSS, MB",
+    "startup_cpu_s": "CPU to start, s",
     "supervisor_pss_mb": "of which supervisor",
     "child_pss_mb": "child",
 }
@@ -137,13 +140,6 @@ SUMMARY = {
     ),
     ("ORM tasks, 2 ms delay, 1 slot", "plain loop"): Goal("network", ("orm-1", "over_loop"), None, "≥", None),
     ("ORM tasks, 2 ms delay, 4 slots", "plain loop"): Goal("network", ("orm-4", "over_loop"), None, "≥", None),
-    ("Processes per GB", "Celery"): Goal("memory", ("default", "pss_mb"), (CELERY, "prefork", "pss_mb"), "≤", None),
-    ("Processes per GB, preloaded", "Celery"): Goal(
-        "memory", ("all", "pss_mb"), (CELERY, "prefork", "pss_mb"), "≤", None
-    ),
-    ("Processes per GB, preloaded", "Celery, gc.freeze()"): Goal(
-        "memory", ("all", "pss_mb"), (CELERY, "frozen", "pss_mb"), "≤", None
-    ),
     ("Pinned horizon, last tenth", "first tenth"): Goal("horizon", ("pinned", "last_over_first"), None, "≥", 0.95),
 }
 GOALS = (
@@ -159,7 +155,8 @@ GOALS = (
     Goal("drain", ("async-1", "cpu_us_per_job"), (OURS, "sync-1", "cpu_us_per_job"), "≤", 1.5),
     Goal("queues", ("paced-500", "over_least"), None, "≤", 3),
     Goal("queues", ("backlog-500", "over_least"), None, "≤", 3),
-    Goal("memory", ("preload", "pss_mb"), (OURS, "default", "pss_mb"), "≤", 0.5),
+    Goal("memory", ("all-1", "pss_mb"), (CELERY, "prefork-1", "pss_mb"), "≤", 1),
+    Goal("memory", ("all-4", "pss_mb"), (CELERY, "prefork-4", "pss_mb"), "≤", 0.65),
     Goal("orm", ("async-1-default", "over_loop"), None, "≥", 0.8),
     Goal("orm", ("async-4-default", "over_loop"), None, "≥", 0.8),
     Goal("orm", ("sync-1-default", "jobs_per_s"), (OX, "sync-1-default", "jobs_per_s"), "≥", 5),

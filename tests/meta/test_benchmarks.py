@@ -77,6 +77,13 @@ def test_waiting_tasks_reach_the_http_server_without_threads(server, tmp_path, m
     assert result["failed_attempts"] == 0 and result["threads"] < 64
 
 
+@pytest.mark.slow
+def test_paused_postpones_and_resumes_every_job(server, tmp_path):
+    result = run_once(server, tmp_path, "paused", "limited")
+
+    assert min(result["jobs_per_s"], result["wal_bytes_per_job"], result["resumed_per_s"]) > 0
+
+
 def run_once(server, tmp_path, benchmark, variant):
     output = tmp_path / "result.json"
     flags = ["--server", server, "--jobs", "20", "--runs", "1", "--variants", variant, "--data", os.fspath(tmp_path)]

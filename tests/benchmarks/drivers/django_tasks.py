@@ -15,6 +15,7 @@ import django
 django.setup()
 
 from asgiref.sync import ThreadSensitiveContext  # noqa: E402
+from django.core.management import call_command  # noqa: E402
 from django.db import connection, transaction  # noqa: E402
 
 from ..project import tasks, work  # noqa: E402
@@ -46,6 +47,10 @@ def main(arguments: list[str]) -> None:
             print_result()
         case ["call", count]:
             _call(int(count))
+        case ["pause-task" | "resume-task" as subcommand]:
+            timer = Timer()
+            call_command("pgqueue", subcommand, TASK.module_path)
+            timer.print_result()
         case ["statement"]:
             print_result(statement=_statement_of_enqueue())
         case ["transactions", count, per_second, first, longest_ms, clients]:

@@ -37,8 +37,8 @@ def read_wait_save(number):
 
 
 @app.task
-def collect(number):
-    work.collect(number)
+def use_libraries(number):
+    work.use_libraries(number)
 
 
-BY_SHAPE = {"plain": noop, "orm": read_and_save, "io": read_wait_save, "collect": collect}
+BY_SHAPE = {"plain": noop, "orm": read_and_save, "io": read_wait_save, "libraries": use_libraries}

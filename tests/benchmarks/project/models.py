@@ -21,5 +21,5 @@ if package := os.environ.get("BENCH_PACKAGE"):
 if "BENCH_CHILD_PYTHON" in os.environ:
     from . import counting  # noqa: F401
 
-if settings.OPTIONS.get("ballast"):  # As in real projects, every management command has most of the imports.
-    from . import ballast  # noqa: F401
+if settings.OPTIONS.get("libraries"):
+    import boto3  # noqa: F401

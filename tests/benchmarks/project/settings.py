@@ -74,7 +74,11 @@ if OPTIONS.get("admin"):
     ]
     ROOT_URLCONF = "tests.benchmarks.project.urls"
     STATIC_URL = "static/"
-    _processors = ["django.template.context_processors.request", "django.contrib.auth.context_processors.auth"]
+    _processors = [
+        "django.template.context_processors.request",
+        "django.contrib.auth.context_processors.auth",
+        "django.contrib.messages.context_processors.messages",
+    ]
     TEMPLATES = [
         {
             "BACKEND": "django.template.backends.django.DjangoTemplates",
@@ -82,6 +86,14 @@ if OPTIONS.get("admin"):
             "OPTIONS": {"context_processors": _processors},
         }
     ]
+
+if OPTIONS.get("libraries"):
+    INSTALLED_APPS += ["django.contrib.postgres", "django.contrib.staticfiles"]
+    INSTALLED_APPS += ["django_filters", "modelcluster", "rest_framework", "taggit", "wagtail"]
+    INSTALLED_APPS += [f"wagtail.{name}" for name in ("admin", "contrib.forms", "contrib.redirects", "documents")]
+    INSTALLED_APPS += [f"wagtail.{name}" for name in ("embeds", "images", "search", "sites", "snippets", "users")]
+    WAGTAIL_SITE_NAME = "Benchmarks"
+    WAGTAILADMIN_BASE_URL = "http://localhost"
 
 # Django logs the start and end of each task at INFO. Only variants with "logging": "default" keep that.
 if OPTIONS.get("logging") != "default":

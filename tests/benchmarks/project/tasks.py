@@ -69,8 +69,8 @@ async def read_wait_save(number):
 
 
 @task()
-def collect(number):
-    work.collect(number)
+def use_libraries(number):
+    work.use_libraries(number)
 
 
 BY_SHAPE = {
@@ -82,7 +82,7 @@ BY_SHAPE = {
     "orm": read_and_save,
     "orm-async": read_and_save_async,
     "io": read_wait_save,
-    "collect": collect,
+    "libraries": use_libraries,
 }
 
 if hasattr(noop, "release_connections"):

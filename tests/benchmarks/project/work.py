@@ -1,7 +1,6 @@
 """The bodies of the tasks that several systems and the plain loops share."""
 
 import asyncio
-import gc
 import logging
 import os
 import time
@@ -16,9 +15,6 @@ from django.db import connection
 
 from ..record import record
 from .models import Counter
-
-if settings.OPTIONS.get("ballast"):
-    from . import ballast
 
 ROWS = 1_000
 WAIT_SECONDS = 1
@@ -118,12 +114,11 @@ def hold() -> None:
         time.sleep(0.2)
 
 
-def collect(number: int) -> None:
-    """Use the ballast and the ORM, after a full garbage collection in the first job of each process."""
-    _collect_once()
-    ballast.CLASSES[number]()
-    read_and_save(number)
+def use_libraries(number: int) -> None:
+    from . import views
+
+    record(number)
     hold()
-
-
-_collect_once = cache(gc.collect)
+    counter = Counter.objects.get(pk=number % ROWS + 1)
+    counter.count = len(views.render_receipt(counter)) if number % 50 else views.count_largest_group()
+    counter.save()
