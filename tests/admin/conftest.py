@@ -1,1 +1,19 @@
+import pytest
+from django.template.base import VariableNode
+
 from tests.commands.conftest import pgqueue  # noqa: F401
+
+
+@pytest.fixture(autouse=True)
+def _refuse_missing_variables(monkeypatch):
+    """Django prints nothing for a variable that the view has left out, which few assertions would notice."""
+    render = VariableNode.render
+
+    def render_if_defined(node, context):
+        expression, template = node.filter_expression, getattr(node, "origin", None)
+        lookups = getattr(expression.var, "lookups", None)
+        if lookups and "django_pgqueue" in str(template and template.template_name):
+            assert lookups[0] in context or "|default" in expression.token, f"{template} lacks {expression}"
+        return render(node, context)
+
+    monkeypatch.setattr(VariableNode, "render", render_if_defined)

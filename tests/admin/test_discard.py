@@ -2,7 +2,7 @@
 
 import pytest
 
-from django_pgqueue.models import Job, JobAttempt
+from django_pgqueue.models import Job, JobAttempt, querysets
 from tests.support.admin_pages import (
     LIST,
     history,
@@ -15,6 +15,7 @@ from tests.support.admin_pages import (
     run_page_action,
     text_of,
 )
+from tests.support.helpers import here
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("in_english")]
 
@@ -75,3 +76,23 @@ def test_discard_skips_locked_job(admin):
         assert Job.objects.filter(pk=job.pk).discard().busy == 1
 
     assert job.discard()
+
+
+@pytest.mark.django_db(transaction=True)
+def test_a_reference_from_another_table_is_explained_with_what_was_discarded(admin, monkeypatch):
+    monkeypatch.setattr(querysets, "BATCH_ROWS", 2)
+    *others, kept = (make_job("failed") for _ in range(3))
+    here("CREATE TABLE invoice (job_id bigint REFERENCES django_pgqueue_job)")
+    try:
+        here("INSERT INTO invoice VALUES (%s)", [kept.pk])
+        partly = messages_of(run_action(admin, "discard", *others, kept))
+        refusals = [messages_of(run(admin, "discard", kept)) for run in (run_action, run_page_action)]
+    finally:
+        here("DROP TABLE invoice")
+
+    assert partly == [
+        ("warning", "2 jobs were discarded."),
+        ("error", "The remaining jobs were not discarded because another table references some of them."),
+    ]
+    assert refusals == [[("error", "The jobs could not be discarded because another table references them.")]] * 2
+    assert Job.objects.get() == kept

@@ -26,11 +26,12 @@ from tests.support.admin_pages import (
     page_actions,
     page_of,
     run_action,
+    run_page_action,
     shown_ids,
     text_of,
     without_tags,
 )
-from tests.support.app import admin_tasks
+from tests.support.app import action_tasks, admin_tasks
 from tests.support.helpers import backend
 
 LATER = timezone.now() + timedelta(days=1)
@@ -357,3 +358,34 @@ def test_copy_of_a_secret_is_kept_unless_it_is_retyped():
     assert unmask([f"{MASK}!"], [f"{MASK}?"], [f"{MASK}?"]) == [f"{MASK}!"]
     with pytest.raises(ValueError, match="masked value"):
         unmask([f"?id={MASK}", 1], shown, stored)
+
+
+def test_running_a_job_again_opens_its_copy(admin):
+    response = run_page_action(admin, "run_again", make_job("done", args=[1, 2]))
+
+    copy = Job.objects.get(status="pending")
+    assert response.wsgi_request.path == page_of(copy)
+    assert f"job {copy.pk}" in messages_of(response)[0][1]
+
+
+def test_only_a_job_that_is_not_due_can_be_run_now(admin):
+    assert ["run_now" in page_actions(admin, make_job(available_at=due)) for due in (NOON, LATER)] == [False, True]
+
+
+@pytest.mark.parametrize(("action", "is_edit"), [("edit", True), ("move", False)])
+def test_only_an_edit_shows_the_last_error_and_a_link_to_the_whole_call(admin, action, is_edit):
+    job = make_job(args=[1, 2], last_error="OSError: unplugged")
+
+    page = text_of(admin.get(f"{LIST}{job.pk}/{action}/"))
+
+    assert ("OSError: unplugged" in page, 'href="?raw=1' in page) == (is_edit, is_edit)
+
+
+def test_an_edit_says_that_the_new_key_is_taken(admin):
+    action_tasks.unique.enqueue(2)
+    job = make_job("failed", task_path=action_tasks.unique.module_path, args=[1], job_key="order:1")
+
+    [(_, message)] = messages_of(edit(admin, job, order_id="2"))
+
+    assert "has the key of these arguments" in message
+    assert (job.status, job.args) == ("failed", [1])

@@ -7,8 +7,18 @@ import pytest
 from django_pgqueue.admin import changelist
 from django_pgqueue.admin.actions import ACTIONS_ARE_ON_PAGES
 from django_pgqueue.testing import advance_time, run_jobs
-from tests.support.admin_pages import LIST, make_job, make_jobs, page_of, requeue_selected, run_page_action, text_of
+from tests.support.admin_pages import (
+    LIST,
+    make_job,
+    make_jobs,
+    page_of,
+    requeue_selected,
+    run_action,
+    run_page_action,
+    text_of,
+)
 from tests.support.app.tasks import nothing
+from tests.support.forms import submit_form
 from tests.support.helpers import row
 from tests.support.rows import HOUR, from_now
 
@@ -40,14 +50,6 @@ def make_scheduled_job(**columns):
     return make_job("cancelled", args=[1, 2], available_at=from_now(HOUR), **columns)
 
 
-def submit(client, page, **changes):
-    """Post the form of *page* with its initial values, apart from *changes*."""
-    data = dict(re.findall(r'type="hidden" name="(\w+)" value="(\w+)"', text_of(page)))
-    data |= {field.name: field.value() for field in page.context["form"]} | changes
-    url = page.context.get("form_url") or page.wsgi_request.get_full_path()
-    return client.post(url, {name: value for name, value in data.items() if value}, follow=True)
-
-
 @pytest.mark.parametrize("way", WAYS)
 class TestEachWay:
     def test_the_time_is_kept_by_default(self, admin, way):
@@ -56,17 +58,20 @@ class TestEachWay:
         page = WAYS[way](admin, job)
         assert CHECKBOX.search(text_of(page))
         assert row(job.pk, "status") == ("cancelled",)
-        submit(admin, page)
+        submit_form(page)
 
         assert run_jobs() == []
         assert len(advance_time(HOUR)) == 1
 
     def test_clearing_the_checkbox_runs_the_job_now(self, admin, way):
-        submit(admin, WAYS[way](admin, make_scheduled_job()), keep_time=False)
+        submit_form(WAYS[way](admin, make_scheduled_job()), keep_time=False)
 
         assert len(run_jobs()) == 1
 
     def test_a_retry_has_no_checkbox(self, admin, way):
+        if way != "all matching":
+            make_scheduled_job()
+
         assert not CHECKBOX.search(text_of(WAYS[way](admin, make_scheduled_job(attempts=1))))
 
 
@@ -74,7 +79,7 @@ def test_a_job_that_is_cancelled_while_the_confirmation_is_open_keeps_its_time(a
     page = WAYS["all matching"](admin, make_job("cancelled"))
     job = make_scheduled_job()
 
-    submit(admin, page)
+    submit_form(page)
 
     assert row(job.pk, "status", "available_at") == ("pending", job.available_at)
 
@@ -87,3 +92,12 @@ def test_the_checkbox_is_shown_if_uncounted_jobs_may_need_it(admin, monkeypatch,
     page = requeue_selected(admin, make_job(status), query=f"?status={status}", select_across="1")
 
     assert bool(CHECKBOX.search(text_of(page))) == (status == "cancelled")
+
+
+@pytest.mark.parametrize("action", ["discard", "run_again"])
+def test_other_actions_do_not_ask(admin, action):
+    first, second = make_scheduled_job(), make_scheduled_job()
+
+    assert not CHECKBOX.search(text_of(run_action(admin, action, first, select_across="1")))
+    assert run_action(admin, action, first).redirect_chain
+    assert run_page_action(admin, action, second).redirect_chain

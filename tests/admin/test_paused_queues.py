@@ -8,7 +8,7 @@ from django.db import connection
 from django_pgqueue.db.controls import paused_queues
 from django_pgqueue.models import Pause, Worker
 from tests.support.admin_pages import LIST as JOBS
-from tests.support.admin_pages import history, messages_of, text_of
+from tests.support.admin_pages import NOON, OVERVIEW, history, messages_of, text_of, without_tags
 from tests.support.helpers import backend
 
 LIST = "/admin/django_pgqueue/pause/"
@@ -82,10 +82,32 @@ def test_list_names_workers_that_have_not_acknowledged(admin):
     """Workers of earlier releases ignore pauses."""
     pause(admin)
     Pause.objects.update(heeded_by=["new"])
-    for name, serves in {"new": None, "old": None, "elsewhere": {"named": ["slow"], "excluded": []}}.items():
-        Worker.objects.create(name=name, hostname="h", process_id=1, queues="*", concurrency=1, serves=serves)
+    for name, columns in {
+        "new": {},
+        "old": {},
+        "slow": {"backend": "default", "serves": {"named": ["email"], "excluded": []}},
+        "other queue": {"serves": {"named": ["reports"], "excluded": []}},
+        "other backend": {"backend": "second"},
+    }.items():
+        Worker.objects.create(name=name, hostname="h", process_id=1, queues="*", concurrency=1, **columns)
 
-    assert '<td class="field-unacknowledged_by">old</td>' in text_of(admin.get(LIST))
+    [names] = re.findall('<td class="field-unacknowledged_by">(.*?)</td>', text_of(admin.get(LIST)))
+    assert set(names.split(", ")) == {"old", "slow"}
+
+
+def test_the_page_of_a_pause_has_its_operator_and_both_times(admin):
+    pause_id = paused_queues.pause(connection, "default", "email", "ada", seconds=3_600)
+
+    page = text_of(admin.get(f"{LIST}{pause_id}/change/"))
+
+    assert "Paused by: ada" in without_tags(page) and page.count("<time ") == 2
+
+
+def test_a_pause_that_has_ended_is_not_shown(admin):
+    paused_queues.pause(connection, "default", "email", "ada", "provider is down")
+    Pause.objects.update(until=NOON)
+
+    assert [url for url in (LIST, JOBS, OVERVIEW) if "provider is down" in text_of(admin.get(url))] == []
 
 
 @pytest.mark.parametrize(("permission", "status"), [("view_pause", 403), ("pause_queue", 302)])

@@ -13,6 +13,7 @@ from django_pgqueue.admin.job_pages.quotas import SHOWN_QUOTAS
 from django_pgqueue.db import quotas
 from django_pgqueue.db.base import fetch
 from django_pgqueue.models import QuotaState
+from tests.support.rows import ago
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("in_english")]
 
@@ -36,6 +37,7 @@ def test_paused_quotas_come_first_and_idle_ones_are_left_out(viewer, settings, u
     Quota("idle", "1/s").acquire(0)
     Quota("<b>tokens</b>", "24000/day").acquire(5_000)
     quotas.reserve(partial(fetch, connection), quotas.Limit("<b>tokens</b>", 24_000, 86_400, 1), 2_000, 60, 60)
+    QuotaState.objects.update(paused_until=ago(60))
     paused()
 
     assert rows(viewer) == [

@@ -1,16 +1,20 @@
 """The admin for schedules: display, actions, permissions and form validation."""
 
 import json
+import re
 from datetime import datetime, timedelta
 from decimal import Decimal
 from zoneinfo import ZoneInfo
 
 import pytest
 
+from django_pgqueue import registry
+from django_pgqueue.compat import DummyBackend
 from django_pgqueue.models import Job, Schedule, ScheduleProgress
-from tests.support.admin_pages import history, messages_of, text_of
+from tests.support.admin_pages import NOON, facts_of, history, make_job, messages_of, text_of
 from tests.support.app import action_tasks, admin_tasks
-from tests.support.helpers import here
+from tests.support.forms import submit_form
+from tests.support.helpers import backend, here
 from tests.support.schedules import make_schedule
 
 LIST = "/admin/django_pgqueue/schedule/"
@@ -42,6 +46,7 @@ def errors_of(response):
 def test_list_shows_timing_and_last_run(admin):
     schedule = make_schedule(expression="30 2 * * mon-fri", time_zone="Europe/Berlin")
     [(now,)] = here("SELECT now()")
+    make_job("done")
     job = Job.objects.create(backend="default", queue_name="default", task_path=TASK, status="failed", finished_at=now)
     ScheduleProgress.objects.create(
         schedule=schedule, planned_for=schedule.changed_at, next_at=now, last_at=now, last_job_id=job.pk
@@ -81,6 +86,32 @@ def test_page_shows_state(admin, columns, state):
     assert ("<time " in page) == (state == "enabled")
 
 
+def test_list_shows_a_future_run_and_a_deleted_job(admin):
+    schedule = make_schedule(expression="@yearly")
+    ScheduleProgress.objects.create(schedule=schedule, planned_for=NOON, last_at=NOON, last_job_id=0)
+
+    page = text_of(admin.get(LIST))
+
+    assert "next <" in page and "</time> (job deleted)" in page
+
+
+@pytest.mark.parametrize(
+    ("make", "source"), [(schedule_from_code, "code, with @schedule"), (make_schedule, "the admin")]
+)
+def test_page_shows_every_option_and_the_last_skipped_run(admin, make, source):
+    options = {"queue_name": "slow", "priority": 7, "max_attempts": 3, "tick_argument": "at", "overlap": True}
+    schedule = make(task_path=TASK, expression="@daily", missed="skip", keys={"metadata": {"shop": 4}}, **options)
+    ScheduleProgress.objects.create(schedule=schedule, planned_for=NOON, skipped_at=NOON, skipped_for="missed")
+
+    page = text_of(admin.get(page_of(schedule)))
+
+    policy = schedule.get_missed_display()
+    assert list(facts_of(page, "details").values()) == [TASK, "slow", "7", "3", "@daily", "at", policy, "yes", source]
+    assert list(facts_of(page, "runs")) == ["Last skipped run", "Next runs"]
+    assert facts_of(page, "metadata") == {"shop": "4"}
+    assert f'"pgqueue-call">{schedule.name}<' in page
+
+
 def test_list_query_count_is_bounded(admin, django_assert_max_num_queries):
     for number in range(20):
         make_schedule(name=f"schedule {number}")
@@ -95,6 +126,9 @@ def test_list_query_count_is_bounded(admin, django_assert_max_num_queries):
 @pytest.mark.parametrize(("action", "before", "after"), [("switch_off", True, False), ("switch_on", False, True)])
 def test_schedule_is_enabled_and_disabled_on_its_page(admin, action, before, after):
     schedule = schedule_from_code(is_enabled=before)
+
+    buttons = dict(re.findall(r'formaction="\S+/(\w+)/"[^>]*>(.*?)<', text_of(admin.get(page_of(schedule)))))
+    assert buttons == {action: "Enable" if after else "Disable", "run_now": "Run now"}
 
     response = admin.post(f"{LIST}{schedule.pk}/{action}/", follow=True)
 
@@ -157,6 +191,19 @@ def test_list_requires_view_permission(viewer):
     assert viewer.get(LIST).status_code == 403
 
 
+@pytest.mark.parametrize(("permissions", "jobs"), [([], 0), (["view_schedule"], 1), (["write_schedule"], 1)])
+def test_an_action_also_requires_a_permission_that_shows_the_schedule(make_staff, permissions, jobs):
+    make_staff("run_schedule", *permissions).post(f"{LIST}{make_schedule().pk}/run_now/")
+
+    assert Job.objects.count() == jobs
+
+
+def test_an_action_needs_a_post_and_a_schedule_that_still_exists(admin):
+    assert admin.get(f"{LIST}{make_schedule().pk}/run_now/")["Allow"] == "POST"
+    assert "Perhaps it was deleted" in text_of(admin.post(f"{LIST}0/run_now/", follow=True))
+    assert not Job.objects.exists()
+
+
 def test_schedule_from_code_cannot_be_edited_or_deleted(admin):
     schedule = schedule_from_code()
 
@@ -176,7 +223,8 @@ def test_retired_schedule_can_be_deleted(admin):
 
 
 def test_schedule_is_created_for_known_task(admin):
-    assert f'<option value="{TASK}">' in text_of(admin.get(f"{LIST}add/"))
+    page = text_of(admin.get(f"{LIST}add/"))
+    assert f'<option value="{TASK}">' in page and 'id="id_task_path" list="pgqueue-tasks"' in page
 
     response = admin.post(f"{LIST}add/", FORM | {"task_path": "tests.support.app.tasks.send_receipt", "args": "[7]"})
 
@@ -208,6 +256,7 @@ def test_schedule_is_created_for_known_task(admin):
         ({"expression": ""}, "__all__", "and not both"),
         ({"expression": "", "every_seconds": "0"}, "every_seconds", "from 1 to 31622400 seconds"),
         ({"kwargs": "[1]"}, "args", "a JSON object"),
+        ({"args": '[1, "\\u0000"]'}, "args", "NUL"),
         ({"tick_argument": "at"}, "args", "cannot be called with these arguments"),
         ({"priority": "101"}, "priority", "100"),
         ({"priority": "-101"}, "priority", "-100"),
@@ -268,8 +317,10 @@ def test_viewer_sees_no_inputs(make_staff):
     assert 'name="every_seconds"' not in page
 
 
-def test_secrets_in_arguments_are_masked(admin):
-    page = text_of(admin.get(page_of(schedule_from_code(kwargs={"password": "hunter2", "user": "ada"}))))
+@pytest.mark.parametrize("make", [schedule_from_code, make_schedule])
+@pytest.mark.parametrize("call", [{"args": ["ada", "hunter2"]}, {"kwargs": {"password": "hunter2", "user": "ada"}}])
+def test_secrets_in_arguments_are_masked(admin, make, call):
+    page = text_of(admin.get(page_of(make(task_path=admin_tasks.log_in.module_path, **call))))
 
     assert "ada" in page
     assert "hunter2" not in page
@@ -277,10 +328,8 @@ def test_secrets_in_arguments_are_masked(admin):
 
 def submit(client, schedule, **changes):
     """Save the form of *schedule* as a browser would."""
-    form = client.get(page_of(schedule)).context["adminform"].form
-    values = {field.name: field.value() for field in form if field.value() is not None and field.value() is not False}
-    response = client.post(page_of(schedule), values | changes)
-    assert response.status_code == 302, errors_of(response)
+    response = submit_form(client.get(page_of(schedule)), **changes)
+    assert response.redirect_chain, errors_of(response)
     return Schedule.objects.values().get()
 
 
@@ -348,3 +397,42 @@ def test_new_form_has_the_projects_zone_and_leaves_the_priority_to_the_task(admi
 
 def test_unknown_queue_is_rejected(admin):
     assert "nowhere" in errors_of(admin.post(f"{LIST}add/", FORM | {"queue_name": "nowhere"}))["queue_name"][0]
+
+
+def test_a_refused_form_keeps_what_was_typed(admin):
+    make_schedule(name="another")
+    typed = {"task_path": TASK, "args": "[1]", "kwargs": '{"b": 2}', "every_seconds": " ", "expression": "daily"}
+    refused = submit_form(admin.get(f"{LIST}add/"), **typed)
+    assert list(errors_of(refused)) == ["expression"]
+
+    submit_form(refused, expression="@daily")
+
+    assert Schedule.objects.values_list("args", "kwargs").get(name=TASK) == ([1], {"b": 2})
+
+
+def test_a_masked_secret_cannot_be_moved(admin):
+    schedule = make_schedule(task_path=admin_tasks.log_in.module_path, args=["ada", "hunter2"])
+
+    assert "args" in errors_of(submit_form(admin.get(page_of(schedule)), args='["********", "new", 1]'))
+    assert Schedule.objects.get().args == ["ada", "hunter2"]
+
+
+@pytest.mark.parametrize(("alias", "stored"), [("second", ["second"]), ("dummy", [])])
+def test_a_schedule_belongs_to_the_backend_of_its_task(admin, settings, monkeypatch, alias, stored):
+    dummy = {"BACKEND": f"{DummyBackend.__module__}.DummyBackend"}
+    settings.TASKS = {"default": backend(), "second": backend(), "dummy": dummy}
+    task = registry.find(TASK).using(backend=alias)
+    monkeypatch.setattr(registry, "find", lambda path: task)
+
+    response = admin.post(f"{LIST}add/", FORM)
+
+    assert [each.backend for each in Schedule.objects.all()] == stored
+    assert stored or errors_of(response) == {"task_path": ["This task does not use PgQueueBackend."]}
+
+
+def test_a_refused_edit_is_shown_below_the_stored_schedule(admin):
+    schedule = make_schedule(expression="@daily")
+
+    page = submit_form(admin.get(page_of(schedule)), expression="@hourly", priority="101")
+
+    assert "@daily" in facts_of(text_of(page), "details").values()

@@ -50,6 +50,13 @@ def test_ticks_follow_local_time_in_every_zone():
                 assert (found if found <= times[-1] else None) == wanted, (zone, expression, at)
 
 
+def test_a_wildcard_matches_in_both_passes_of_a_repeated_hour():
+    timing, start = Timing("*/15 * * * *", None, "Europe/Berlin"), datetime(2026, 10, 24, 23, 45, tzinfo=UTC)
+    times = [start + number * STEP for number in range(11)]
+
+    assert [timing.next(at) for at in times[:-1]] == times[1:]
+
+
 def test_expression_matching_only_skipped_times_is_rejected():
     with pytest.raises(ValueError, match="does not happen in the next 50 years"):
         Timing("*/15 2 * 3 0L", None, "Europe/Berlin").check()

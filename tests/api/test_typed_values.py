@@ -13,7 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from django_pgqueue.compat import DummyBackend, ImmediateBackend
-from django_pgqueue.core import serialization
+from django_pgqueue.core import serialization, typed_values
 from django_pgqueue.core.annotations import with_annotated_types
 from django_pgqueue.core.parsing import parse_json
 from django_pgqueue.models import Job
@@ -107,6 +107,37 @@ def test_a_row_with_invalid_types_fails_only_its_job(types):
 
     assert (bad.status, good.status) == ("FAILED", "SUCCESSFUL")
     assert "The stored arguments are invalid" in bad.errors[0].traceback
+
+
+@pytest.mark.parametrize(
+    ("name", "text"),
+    [
+        *((name, text) for name in typed_values._PARSERS for text in ("", "\n", "soon")),
+        ("time", "18.30"),
+        ("datetime:Europe/Berlin", "2030-05-17 18.30"),
+        ("timedelta", "9" * 20),
+    ],
+)
+def test_text_that_is_not_of_its_type_is_refused(name, text):
+    with pytest.raises(ValueError, match="is not a valid"):
+        typed_values.parse(text, name)
+
+
+@pytest.mark.parametrize("zone", ["Mars/Base", "../Berlin", "Europe"])
+def test_a_time_zone_that_this_machine_lacks_leaves_the_offset(zone):
+    text = "2026-01-02T03:04:05+01:00"
+
+    assert typed_values.parse(text, f"datetime:{zone}").isoformat() == text
+
+
+def test_a_datetime_without_an_offset_is_in_its_recorded_zone():
+    assert typed_values.parse("2026-07-01 09:00", "datetime:Europe/Berlin") == datetime(2026, 7, 1, 7, tzinfo=UTC)
+
+
+def test_only_typed_values_have_a_recorded_type():
+    result = tasks.mirror.enqueue([1, 2], ID, {"a": 1})
+
+    assert row(result.id, "arg_types") == ({"args": {"1": "uuid"}},)
 
 
 def test_keys_are_computed_from_typed_values():

@@ -6,6 +6,7 @@ from pathlib import PurePath
 from types import SimpleNamespace
 
 import pytest
+from django.contrib.admin.models import LogEntry
 from django.contrib.auth.models import Permission, User
 from django.core.management import CommandError, call_command
 from django.db import connection, connections
@@ -18,6 +19,7 @@ from django_pgqueue.monitoring.prometheus import StatsCollector
 from django_pgqueue.monitoring.wait_reasons import task_pause
 from tests.support.admin_pages import LIST, OVERVIEW, make_job, messages_of, page_of, run_action, text_of
 from tests.support.app.paused_tasks import harmful
+from tests.support.forms import submit_form
 from tests.support.helpers import backend, claim_one, enqueue, here, new_job
 from tests.support.monitoring import append, problems, register_fake_worker
 from tests.support.roles import worker_role as worker_role
@@ -211,6 +213,15 @@ def test_the_admin_refuses_bad_input(admin, data):
     assert paused_paths() == []
 
 
+def test_a_link_fills_in_the_task_and_the_history_names_it(admin):
+    submit_form(admin.get(f"{LIST}tasks/pause/", {"task": PATH}))
+    assert paused_paths() == [PATH]
+    admin.post(f"{LIST}tasks/resume/", {"task": PATH})
+
+    entries = LogEntry.objects.filter(object_repr__contains=PATH).order_by("pk")
+    assert [each.change_message for each in entries] == ["Paused.", "Resumed."]
+
+
 def test_the_admin_resumes_only_a_paused_task_that_is_posted(admin):
     url = f"{LIST}tasks/resume/"
     for path in (PATH, OTHER):
@@ -309,6 +320,7 @@ def test_an_action_says_if_it_may_miss_jobs_of_a_paused_task(pgqueue, command, w
 @pytest.mark.parametrize("data", [{}, {"select_across": "1"}, {"select_across": "1", "confirmed": "yes"}])
 def test_the_admin_says_so_too(admin, path, data):
     job = Job(pk=enqueue(task_path=path))
+    enqueue(task_path=PATH)
     paused_tasks.pause(connection, PATH, "ann")
 
     page = run_action(admin, "hold", job, query=f"?task={path}", **data)

@@ -10,7 +10,7 @@ from celery.worker import state as worker_state
 from celery.worker.request import Request
 
 from django_pgqueue import registry
-from django_pgqueue.contrib.celery import jobs
+from django_pgqueue.contrib.celery import jobs, results
 from django_pgqueue.core.task_options import effective_timeout
 from django_pgqueue.models import Job
 from django_pgqueue.testing import run_jobs
@@ -153,11 +153,29 @@ def test_a_callback_that_is_too_large_leaves_a_dead_letter(settings, kind):
 
 
 def test_progress_in_a_transaction_is_reported_as_hidden(caplog):
+    results._warn_about_progress.cache_clear()
     tasks.import_rows.delay()
 
     run_jobs()
 
     assert f"{TASKS}.import_rows calls update_state() in a transaction" in caplog.text
+
+
+def test_an_eager_call_is_not_warned_about_its_progress(caplog):
+    results._warn_about_progress.cache_clear()
+
+    tasks.import_rows.apply().get()
+
+    assert "update_state()" not in caplog.text
+
+
+def test_a_failed_result_has_its_traceback(app):
+    app.conf.result_extended = True
+    result = tasks.fail.delay()
+
+    run_jobs()
+
+    assert 'raise ValueError("wrong")' in result.traceback
 
 
 def test_a_retry_can_change_the_delay_queue_and_priority():

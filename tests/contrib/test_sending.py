@@ -121,6 +121,7 @@ def test_exchanges_route_by_the_configured_queues_and_never_drop_a_task(app, mon
     routed = tasks.add.apply_async([1, 2], exchange=events, routing_key="report.daily")
 
     assert job_of(routed).queue_name == "slow"
+    assert '"exchange": "events"' in job_of(routed).metadata["_celery"]
     with pytest.raises(ValueError, match="No queue in task_queues is bound"):
         tasks.add.apply_async([1, 2], exchange=events, routing_key="other")
     with pytest.raises(NotImplementedError, match="cannot broadcast"):
@@ -369,3 +370,17 @@ def test_waiting_for_an_uncommitted_call_raises_at_once():
                 signature.delay().get(timeout=5)
         with pytest.raises(TimeoutError):
             committed.get(timeout=0.001, interval=0.001)
+
+
+def test_a_queue_that_cannot_be_read_raises_a_connection_error_as_on_redis(app):
+    here("SET LOCAL search_path = nowhere")
+
+    with app.connection() as broker, pytest.raises(ConnectionError, match="cannot be read"), transaction.atomic():
+        broker.default_channel.client.llen("celery")
+    here("RESET search_path")
+
+
+@pytest.mark.parametrize("queue", ["worker.celery.pidbox", "orders.reply.queue"])
+def test_only_the_replies_to_commands_can_be_consumed(app, queue):
+    with app.connection() as broker, pytest.raises(ImproperlyConfigured, match="cannot be consumed"):
+        broker.Consumer([Queue(queue)]).consume()

@@ -25,6 +25,8 @@ START = datetime(2026, 1, 1, tzinfo=UTC)
         ("0 9 1 * ?", "0 9 1 * *"),
         ("0 22-2 * november-feb *", "0 22,23,0,1,2 * 11,12,1,2 *"),
         ("0 21-4/3 * * *", "0 21,0,3 * * *"),
+        ("0 23-0 * 12-1 7-2", "0 23,0 * 12,1 0,1,2"),
+        ("0 9-9 * may-may sun-sun", "0 9-9 * may-may sun-sun"),
     ],
 )
 def test_spelling_is_rewritten_for_plain_cronsim(typed, stored):
@@ -63,7 +65,17 @@ def test_valid_expression_is_stored_as_it_is(expression):
 
 
 @pytest.mark.parametrize(
-    "expression", ["? * * * *", "0 25-2 * * *", "0 0 28-3 * *", "0 0 * * sat-mon/0", "0 0 * * monsoon", "0 0 +1 * mon"]
+    "expression",
+    [
+        "? * * * *",
+        "0 25-2 * * *",
+        "0 0 28-3 * *",
+        "0 0 * * sat-mon/0",
+        "0 0 * * monsoon",
+        "0 0 * * fri-x",
+        "0 22-24 * * *",
+        "0 0 +1 * mon",
+    ],
 )
 def test_invalid_expression_stays_invalid(expression):
     with pytest.raises(CronSimError):
@@ -98,6 +110,11 @@ def test_plus_requires_both_day_fields():
         ("*/60 * * * *", "At the start of every hour", None),
         ("0 */7 * * *", "At 00:00, 07:00, 14:00, and 21:00 every day", None),
         ("*/15 * * * *", "Every 15th minute of every hour", None),
+        ("*/30 * * * *", "Every 30th minute of every hour", None),
+        ("5/7 * * * *", "Every seventh minute from 5 through 59 of every hour", None),
+        ("0-30/40 * * * *", "At the start of every hour", "0-30/40"),
+        ("5-5/40 * * * *", "At minute 5 of every hour", "5-5/40"),
+        ("0 0 */2 * *", "At 00:00 on every second day of month", None),
         ("0 0 13 * +fri", "At 00:00 on the 13th day of month if it's on Friday", None),
         ("@hourly", "At the start of every hour", None),
     ],

@@ -210,6 +210,38 @@ def test_a_job_can_gain_and_lose_keys():
     assert (fresh(crawl).lane, fresh(crawl).lane_limit, fresh(crawl).status) == (None, None, "pending")
 
 
+@pytest.mark.parametrize(
+    ("task", "order_id", "policy"),
+    [
+        (tasks.unique.using(if_exists="replace"), 2, "replace"),
+        (tasks.latest.using(if_exists="error"), 2, None),
+        (tasks.latest, None, None),
+    ],
+)
+def test_the_policy_of_the_call_lasts_as_long_as_the_job_has_a_key(task, order_id, policy):
+    job = cancelled(task.enqueue(1))
+
+    job.edit_and_requeue({"order_id": order_id})
+
+    assert fresh(job).if_exists == policy
+
+
+def test_jobs_conflict_only_if_they_share_the_task_and_the_key():
+    for task, order_id in [(tasks.unique, 1), (tasks.unique, 2), (tasks.latest, 1), (tasks.unique, 1)]:
+        cancelled(task.enqueue(order_id))
+
+    assert Job.objects.all().edit_and_requeue({"note": "new"}) == Changed(3, 0, 0, key_held=1)
+
+
+def test_an_edit_may_be_as_large_as_the_backend_allows(settings):
+    settings.TASKS = {"default": backend(MAX_JSON_BYTES="2M")}
+    details = "x" * 1_200_000
+
+    cancelled(tasks.charge.enqueue(1)).edit_and_requeue({"details": details})
+
+    assert run() == (1, None, details)
+
+
 def test_a_key_function_that_raises_refuses_the_edit():
     with pytest.raises(ValueError, match="keys of the new call cannot be computed: AttributeError"):
         cancelled(tasks.crawl.enqueue("a")).edit_and_requeue({"host": 1})

@@ -2,6 +2,8 @@
 
 from datetime import datetime, timedelta
 from itertools import pairwise
+from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 from django.core.management import CommandError, call_command
@@ -10,6 +12,7 @@ from django.utils import timezone
 
 from django_pgqueue.models import Job, ScheduleProgress, Worker
 from django_pgqueue.problems import find_problems
+from django_pgqueue.worker.maintenance.burst_scheduler import DECLARATION_SECONDS
 from django_pgqueue.worker.maintenance.routines import Unfinished
 from tests.support.app.cancel_tasks import endless
 from tests.support.helpers import backend, claim_one, enqueue, row
@@ -145,6 +148,44 @@ def test_a_long_job_delays_no_ticks_but_those_of_its_own_schedule():
                 worker.scheduler.run_once()
             assert (serial.count(), jobs().filter(queue_name="default").count()) == (count, 4)
             serial.update(status="done", finished_at=timezone.now())
+
+
+def test_a_run_waits_for_the_tasks_to_be_imported_but_not_forever(clock):
+    with SchedulingWorker("run", burst=True, schedules=True) as worker:
+        assert all(isinstance(worker.scheduler.run_once(), Unfinished) for _ in range(4))
+
+        clock.now += DECLARATION_SECONDS + 1
+
+        with pytest.raises(TimeoutError, match="No child process has imported the tasks"):
+            worker.scheduler.run_once()
+
+
+@pytest.mark.parametrize("has_child", [True, False], ids=["not yet awake", "being replaced"])
+def test_no_tick_is_skipped_before_a_child_has_looked_for_the_last_job(clock, has_child):
+    make_schedule(every_seconds=3_600)
+    run_schedules()
+    make_tick("by hand", ago=180 * MINUTE)
+
+    with SchedulingWorker("run", {}, burst=True, schedules=True, interval=86_400) as worker:
+        worker.child.vitals, worker.child.wake = lambda: SimpleNamespace(idle_since=clock.now), mock.Mock()
+        worker.scheduler._children = lambda: [worker.child] * has_child
+        for _ in range(8):
+            worker.scheduler.run_once()
+
+    assert (jobs().count(), progress("by hand").skipped_for, worker.child.wake.called) == (1, "", has_child)
+
+
+def test_a_run_leaves_the_ticks_that_became_due_after_its_start():
+    make_schedule(every_seconds=3_600, overlap=True)
+    run_schedules()
+    first = make_tick("by hand", ago=180 * MINUTE)
+
+    with SchedulingWorker("run", {}, burst=True, schedules=True) as worker:
+        worker.scheduler._until = first + 70 * MINUTE
+        while isinstance(worker.scheduler.run_once(), Unfinished):
+            pass
+
+    assert (jobs().count(), progress("by hand").next_at) == (1, first + 120 * MINUTE)
 
 
 def test_a_run_fails_its_schedules_if_a_tasks_module_cannot_be_imported():

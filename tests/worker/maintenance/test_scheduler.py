@@ -11,7 +11,7 @@ from django_pgqueue.db import declarations
 from django_pgqueue.db import schedules as schedule_statements
 from django_pgqueue.db.client.connection import WatchedConnection
 from django_pgqueue.db.monitoring import health
-from django_pgqueue.models import Job, Schedule, ScheduleProgress
+from django_pgqueue.models import Declaration, Job, Schedule, ScheduleProgress
 from django_pgqueue.worker.child.startup import schedule_sync
 from django_pgqueue.worker.maintenance.scheduler import changes_to
 from tests.support.app import tasks
@@ -538,7 +538,22 @@ def test_an_idle_worker_with_a_thousand_schedules_runs_one_query_per_second(work
 
 
 def test_without_schedules_the_poll_interval_is_ten_seconds(worker):
+    assert worker("still importing").work() == 1
     assert worker(declares={}).work() == 10
+
+
+def test_a_worker_wakes_for_a_tick_before_its_next_poll(worker, monkeypatch):
+    monkeypatch.setattr("django_pgqueue.worker.maintenance.scheduler.POLL_INTERVAL_SECONDS", 2 * RARELY_SECONDS)
+
+    assert worker(declares={"rare": definition()}).work() <= RARELY_SECONDS
+
+
+def test_a_worker_that_stops_deletes_only_its_own_declaration(worker):
+    first, _ = (worker(name, declares=changed()) for name in "ab")
+
+    first.scheduler.end()
+
+    assert Declaration.objects.get().worker == "b"
 
 
 def test_a_burst_worker_serves_no_schedules(worker):
