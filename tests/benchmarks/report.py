@@ -1,13 +1,11 @@
 """Make Markdown tables and SVG plots from the files written by ``--json``."""
 
 import json
-import os
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from . import plots
-from .environments import ROOT
 
 Result = dict[str, Any]
 
@@ -243,12 +241,12 @@ def _summary_plot(ratios: dict[tuple[str, str], float]) -> str:
 
 
 def _draw(svg: Path, plots: Iterable[tuple[str, str]]) -> Iterator[str]:
-    """Write *plots* to the directory *svg* and yield image links for docs/topics/performance.md."""
+    """Write *plots* to the directory *svg* and yield their image links."""
     svg.mkdir(parents=True, exist_ok=True)
     for name, image in plots:
         path = svg / f"{name}.svg"
         path.write_text(image)
-        yield f"![{name}]({os.path.relpath(path, ROOT / 'docs' / 'topics')})"
+        yield f"![{name}]({path})"
 
 
 def _table(results: Sequence[Result]) -> str:
