@@ -57,6 +57,9 @@ class PytestProcess:
             self.tests, self.reached_on_import = self._pipe.recv()
         except EOFError:
             self.tests, self.reached_on_import = {}, ""
+        except KeyboardInterrupt:
+            self.close()  # or the interpreter would wait for it forever
+            raise
 
     def run(self, test: str, mutant_id: str = "", timeout: float = HUNG_SECONDS) -> Result:
         if not self.tests:
