@@ -14,6 +14,7 @@ from django_pgqueue.models import Effect, Job
 from tests.support import admin_pages
 from tests.support.admin_pages import messages_of, text_of
 from tests.support.effects import Gateway, run_attempt, run_next_attempt
+from tests.support.forms import submit_form
 from tests.support.helpers import row
 
 LIST = reverse("admin:django_pgqueue_effect_changelist")
@@ -42,7 +43,7 @@ def test_recording_happened_resumes_job_with_result(admin):
     job_id = held_job(gateway)
     assert "unknown" in text_of(admin.get(LIST)) and "TimeoutError: no answer" in text_of(admin.get(LIST))
 
-    response = answer(admin, "happened", '{"id": 102}')
+    response = submit_form(admin.get(page_of()), answer="happened", result='{"id": 102}')
 
     assert messages_of(response) == [
         ("success", "The outcome was recorded. Jobs that were held for this effect will resume.")
@@ -101,15 +102,17 @@ def test_running_and_completed_effects_are_read_only(admin):
 
     assert "4200" in text_of(admin.get(page_of("done")))
     assert "done" not in Effect.objects.exclude(status="happened").values_list("key", flat=True)
-    assert "1 effect" in text_of(admin.get(LIST, {"q": "done"}))
+    assert "1 effect" in text_of(admin.get(LIST, {"q": " done "}))
     assert admin.post(page_of("done"), {"answer": "happened"}).status_code == 403
 
 
 def test_viewing_and_recording_require_permissions(make_staff, viewer):
     held_job(Gateway(TimeoutError()))
+    reader = make_staff("view_effect")
 
     assert viewer.get(LIST).status_code == 403
-    assert make_staff("view_effect").post(page_of(), {"answer": "happened"}).status_code == 403
+    assert "Outcome" not in text_of(reader.get(page_of()))
+    assert reader.post(page_of(), {"answer": "happened"}).status_code == 403
     assert messages_of(answer(make_staff("answer_effect"), "not happened"))[0][0] == "success"
 
 
@@ -145,10 +148,10 @@ def in_doubt():
 def test_effects_that_hold_jobs_are_answered_together(admin, in_doubt):
     holding, data = f"{LIST}?holding=1", {"action": "answer_selected", "_selected_action": [0], "select_across": "1"}
     assert admin_pages.shown_ids(admin.get(holding)) == [effect.pk for effect in in_doubt[2::-1]]
-    seen = admin.post(holding, data | {"index": 0}).context["form"]["seen"].value()
+    page = admin.post(holding, data | {"index": 0})
     Effect.objects.filter(pk=in_doubt[0].pk).update(token="restarted")
 
-    response = admin.post(holding, data | {"seen": seen, "answer": "happened", "result": "7"}, follow=True)
+    response = submit_form(page, answer="happened", result="7")
 
     assert [text[:28] for _, text in messages_of(response)] == [
         "2 outcomes were recorded.",
@@ -156,6 +159,42 @@ def test_effects_that_hold_jobs_are_answered_together(admin, in_doubt):
     ]
     assert list(Effect.objects.order_by("pk").values_list("result", flat=True)) == [None, 7, 7, None]
     assert (Job.objects.filter(status="pending").count(), LogEntry.objects.count()) == (2, 2)
+
+
+def test_only_the_selected_effects_that_are_in_doubt_are_answered(admin, in_doubt, monkeypatch):
+    monkeypatch.setattr("django_pgqueue.admin.effects.MAX_ANSWERED", 2)
+    begin(connection, Execution("running", "a", None), None)
+    selected = [in_doubt[2].pk, Effect.objects.get(key="running").pk]
+    page = admin.post(LIST, {"action": "answer_selected", "_selected_action": selected, "index": 0})
+    assert page.context["effects"] == [in_doubt[2]]
+
+    submit_form(page, answer="happened", result="7")
+
+    assert Effect.objects.get(status="happened") == in_doubt[2]
+
+
+def test_a_page_links_to_the_jobs_that_its_effect_still_holds(admin, in_doubt):
+    effect, second, _, cancelled = in_doubt
+    held = [each.job_id for each in (effect, second, cancelled)]
+    Effect.objects.filter(pk=effect.pk).update(held_jobs=held, ended_at=admin_pages.NOON)
+
+    page = text_of(admin.get(page_of(effect.key)))
+
+    facts = admin_pages.facts_of(page, "details")
+    assert list(facts) == ["ID", "Job", "Held jobs", "Started", "Finished"]
+    assert (facts["Job"], facts["Held jobs"]) == (f"job {held[0]}", f"job {held[0]} , job {held[1]}")
+    assert f'"pgqueue-call">{effect.key}<' in page and "pgqueue-result" not in page
+
+
+def test_the_list_shows_each_state_and_what_became_of_the_jobs(admin, in_doubt):
+    Effect.objects.filter(pk=in_doubt[0].pk).update(status="begun")
+    Effect.objects.filter(pk=in_doubt[1].pk).update(status="unstored")
+    Job.objects.filter(pk=in_doubt[3].job_id).delete()
+
+    page = text_of(admin.get(LIST))
+
+    assert [page.count(text) for text in (">unknown<", "holds 1 job", "holds 0", "(job deleted)")] == [3, 3, 0, 1]
+    assert "Perhaps it was deleted" in text_of(admin.get(f"{LIST}0/change/", follow=True))
 
 
 def test_effects_are_answered_from_the_shell(pgqueue, in_doubt):

@@ -5,15 +5,18 @@ import re
 import subprocess
 from contextlib import suppress
 from datetime import timedelta
+from io import StringIO
 
 import pytest
 from django.core.management import CommandError, call_command
+from django.core.management.base import OutputWrapper
 from django.db import connection
 from django.utils import timezone
 
 from django_pgqueue.db.controls import paused_queues
 from django_pgqueue.db.limits.blocked_jobs import StalledGroup
 from django_pgqueue.management.commands import runworker
+from django_pgqueue.management.subcommands.base import Invocation
 from django_pgqueue.models import Job, Pause, ScheduleProgress, Worker
 from django_pgqueue.monitoring.doctor import examine
 from django_pgqueue.problems import find_problems
@@ -129,6 +132,18 @@ def test_no_command_prints_control_characters(capsys, command, flags):
     output = "".join(capsys.readouterr())
     assert "FORGED" in output
     assert_is_text(output)
+
+
+def test_only_multiline_output_keeps_line_breaks():
+    output = OutputWrapper(StringIO())
+    command = Invocation(None, {"json": False}, output, output)
+
+    command.print(HOSTILE)
+    command.note(HOSTILE)
+    command.print_rows([{"text": "\x1b[2J\nsecond line"}], multiline=True)
+
+    assert_is_text(output.getvalue())
+    assert output.getvalue().splitlines()[3:] == ["second line"]
 
 
 def test_worker_log_has_no_control_characters(start_worker):

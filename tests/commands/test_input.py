@@ -1,17 +1,21 @@
 """The commands accept values as people type them, and say what they could not use."""
 
+import argparse
 import json
 import re
 from datetime import timedelta
+from unittest import mock
 
 import pytest
 from django.core.management import CommandError, CommandParser, call_command
 from django.db import connections
 
 from django_pgqueue.management.commands import runworker
+from django_pgqueue.management.subcommands.actions import JOB_ACTIONS
 from django_pgqueue.models import Job, Pause
 from tests.support.admin_pages import make_job
 from tests.support.app.tasks import add, echo, nothing
+from tests.support.commands import parser_of, subcommand_parsers
 from tests.support.helpers import backend
 from tests.support.monitoring import register_fake_worker
 
@@ -98,13 +102,14 @@ def test_an_empty_filter_selects_nothing(pgqueue, flag):
     assert Job.objects.get().status == "pending"
 
 
-@pytest.mark.parametrize("flag", ["--status", "--search"])
+@pytest.mark.parametrize("flag", ["--status", "--search", "--error", "--fingerprint"])
 @pytest.mark.parametrize("others", [[], ["--all"]])
-def test_an_empty_status_or_search_is_refused(pgqueue, flag, others):
+@pytest.mark.parametrize("value", ["", " "])
+def test_an_empty_status_or_search_is_refused(pgqueue, flag, value, others):
     make_job()
 
     with pytest.raises(CommandError, match=f"argument {flag}: the value must"):
-        pgqueue("cancel", flag, "", *others)
+        pgqueue("cancel", flag, value, *others)
 
     assert Job.objects.get().status == "pending"
 
@@ -247,3 +252,70 @@ def test_health_check_takes_a_list_of_queues(settings, capsys):
     register_fake_worker("second", named=["b"])
     call_command("pgqueue_health", "--queue", "a,b", "--max-wait", "")
     assert "FAILED" not in capsys.readouterr().out
+
+
+def parse(line):
+    return vars(parser_of("pgqueue").parse_args(line.split()))
+
+
+@pytest.mark.parametrize("line", ["list {}", "{} list"])
+def test_djangos_own_options_may_come_before_or_after_the_subcommand(line):
+    options = parse(line.format("--settings shop.settings --pythonpath src --traceback"))
+
+    assert (options["settings"], options["pythonpath"], options["traceback"]) == ("shop.settings", "src", True)
+    assert parse("list --skip-checks")["skip_checks"]
+
+
+@pytest.mark.parametrize("start", ["show", "stack", "run", "effects", "requeue --dependencies-of", *JOB_ACTIONS])
+def test_an_id_may_be_written_as_the_admin_shows_it(start):
+    line = f"{start} #123 --to 1h" if start == "reschedule" else f"{start} #123"
+
+    assert any(value in (123, [123]) for value in parse(line).values())
+
+
+def test_each_option_whose_help_says_so_may_be_repeated():
+    repeatable = [
+        (parser, action)
+        for parser in subcommand_parsers().values()
+        for action in parser._actions
+        if "may be repeated" in (action.help or "")
+    ]
+
+    assert len(repeatable) > 30
+    assert [(parser.prog, each.dest) for parser, each in repeatable if type(each) is argparse._StoreAction] == []
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        *(f"{name} --limit {2**63}" for name in ("list", "effects")),
+        "effects --limit 0",
+        "requeue --spread soon",
+        *(f"enqueue add {flag}" for flag in ("--priority 101", "--priority -101", "--max-attempts 0")),
+    ],
+)
+def test_a_value_out_of_range_is_refused_with_its_flag(line):
+    with pytest.raises(CommandError, match=f"argument {line.split()[-2]}"):
+        parse(line)
+
+
+@pytest.mark.parametrize(
+    ("line", "name", "value"),
+    [
+        ("list", "limit", 20),
+        ("list --search a --search b", "search", ["a", "b"]),
+        ("enqueue add --priority -100", "priority", -100),
+        ("stats --hours 24", "hours", 24),
+    ],
+)
+def test_the_value_of_an_option(line, name, value):
+    assert parse(line)[name] == value
+
+
+@pytest.mark.parametrize("error", [KeyError, OSError])  # before Python 3.13, and since
+def test_a_user_without_a_name_can_change_jobs(pgqueue, monkeypatch, error):
+    monkeypatch.setattr("getpass.getuser", mock.Mock(side_effect=error))
+
+    pgqueue("hold", make_job().pk)
+
+    assert Job.objects.get().history_entries[0].by == "unknown"

@@ -182,6 +182,19 @@ def test_a_job_names_its_group_in_the_given_database():
     assert reset_limit("limit:b", using="other").new == Limits(2)
 
 
+@pytest.mark.django_db(transaction=True, databases=["default", "other"])
+def test_the_command_changes_the_database_of_its_backend(pgqueue, settings):
+    settings.TASKS = {"default": backend(), "second": backend(DATABASE="other")}
+
+    pgqueue("limit", "limit:acme", "--max-running", 0, "--backend", "second")
+    assert (len(list_overrides(using="other")), list_overrides()) == (1, [])
+    with pytest.raises(CommandError, match="Did you mean 'limit:acme'"):
+        pgqueue("limit", "limit:acne", "--reset", "--backend", "second")
+    pgqueue("limit", "limit:acme", "--reset", "--backend", "second")
+
+    assert list_overrides(using="other") == []
+
+
 def test_a_rate_alone_can_replace_a_rate_or_come_with_a_limit():
     for limits in ({"rate": "1/s"}, {"rate": "2/s"}, {"max_running": 1}, {"max_running": 2, "rate": "3/s"}):
         change = override_limit("limit:unknown", **limits)
@@ -311,6 +324,7 @@ def test_a_secret_key_stays_masked_and_can_be_reset(pgqueue, admin, job_is):
         Job.objects.all().delete()
 
     assert "hunter2" not in f"{pgqueue('limit', '--json')}{findings()}{admin.get(f'{LIST}groups/').content}"
+    assert f"Refer to it as {list_overrides()[0].reference}." in pgqueue("limit")
     assert "hunter2" not in pgqueue("limit", list_overrides()[0].reference, "--reset")
     assert list_overrides() == []
 

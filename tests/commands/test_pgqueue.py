@@ -1,20 +1,27 @@
 """The job subcommands of ``manage.py pgqueue``."""
 
 import json
+import re
+from io import StringIO
+from unittest import mock
 
 import pytest
 from django.core.management import CommandError, call_command
+from django.db import connection
 from django.utils import timezone
 
 from django_pgqueue.core.counters import TaskCounters
 from django_pgqueue.core.keys import UNLIMITED
-from django_pgqueue.models import Figures, Job
+from django_pgqueue.db.controls import actions, paused_queues
+from django_pgqueue.management.subcommands import stats
+from django_pgqueue.models import Figures, Job, querysets
 from django_pgqueue.testing import run_jobs
-from tests.support.admin_pages import NOON, make_attempt, make_job
+from tests.support.admin_pages import NOON, make_attempt, make_failed_dependencies, make_job, make_jobs
 from tests.support.app.command_tasks import charge
 from tests.support.app.tasks import add, nothing
 from tests.support.app.worker_tasks import fail
 from tests.support.helpers import backend, claim_one, enqueue, here, name_of, row, second_connection, sql
+from tests.support.monitoring import append, make_worker
 
 pytestmark = pytest.mark.django_db
 
@@ -382,3 +389,91 @@ def test_doctor_as_json(pgqueue):
 
     assert problem.keys() == {"text", "kind", "severity", "problem", "remedy"}
     assert all(part in problem["text"] for part in (problem["severity"].upper(), problem["problem"], problem["remedy"]))
+
+
+@pytest.mark.parametrize("is_terminal", [True, False])
+def test_stats_refreshes_until_it_is_interrupted_and_clears_only_a_terminal(monkeypatch, is_terminal):
+    monkeypatch.setattr(stats, "time", mock.Mock(**{"sleep.side_effect": [None, KeyboardInterrupt]}))
+    output = StringIO()
+    output.isatty = lambda: is_terminal
+
+    for flags in ([], ["--watch"]):
+        call_command("pgqueue", "stats", *flags, stdout=output)
+
+    assert [output.getvalue().count(text) for text in ("upper bounds", stats.CLEAR)] == [3, 2 * is_terminal]
+
+
+def test_stats_lists_tasks_and_marks_queues_that_are_stopped(pgqueue):
+    for name in ("email", "slow"):
+        append(queue_name=name, done=1)
+    paused_queues.pause(connection, "default", "email", "ada")
+    paused_queues.report_outage(connection, "default", "slow", "down")
+
+    text = pgqueue("stats")
+
+    assert [text.count(each) for each in ("email (paused)", "slow (outage)", "send_receipt")] == [1, 1, 2]
+    assert json.loads(pgqueue("stats", "--json")).keys() == {"at", "queues", "tasks", "times"}
+
+
+def test_stats_by_task_puts_slow_tasks_first_and_has_no_infinite_percentile(pgqueue):
+    counters = TaskCounters()
+    for path, seconds in (("a.quick", 0.1), ("b.slow", 1e7)):
+        counters.of("default", path).done = 1
+        counters.of("default", path).ran.observe(seconds)
+    Figures.objects.create(tasks=json.loads(counters.to_json()))
+
+    slow, quick = json.loads(pgqueue("stats", "--by-task", "--json"))
+
+    assert slow["ran"] == {"count": 1, "mean": 1e7, "median": None, "p95": None}
+    assert quick["ran"]["median"] >= 0.1 and quick["waited"]["count"] == 0
+
+
+def test_show_has_the_dependencies_in_both_directions(pgqueue):
+    job, parts = make_failed_dependencies()
+    job.cancel()
+
+    document = json.loads(pgqueue("show", job.pk, "--json"))
+
+    assert document["dependencies"].items() >= {"total": 5, "done": 3, "ids": parts, "failed_ids": parts[3:]}.items()
+    assert json.loads(pgqueue("show", parts[0], "--json"))["dependent_ids"] == [job.pk]
+    assert "Dependencies: 3 of 5 done, 2 failed." in pgqueue("show", job.pk)
+
+
+def test_show_has_a_refunded_attempt_without_a_traceback_and_the_call_before_an_edit(pgqueue):
+    job = make_job(args=[1, 2])
+    make_attempt(job, counted=False, traceback="")
+    job.edit({"a": 5}, by="ada")
+
+    text = pgqueue("show", job.pk)
+
+    assert "(error, refunded)" in text and text.endswith("\nunplugged\n")
+    assert re.search(r"\d{4} ada: Edited.* The call was .*1.*2", text)
+
+
+def test_the_stack_of_a_job_that_is_not_running_is_an_error(pgqueue):
+    with pytest.raises(CommandError, match="running"):
+        pgqueue("stack", make_job().pk)
+
+
+def test_workers_counts_only_running_jobs_and_includes_workers_of_early_releases(pgqueue):
+    assert pgqueue("workers") == "No worker is running.\n"
+    make_worker("web_1", backend=None)
+    make_worker("elsewhere", backend="second")
+    for status in ("running", "done"):
+        make_job(status, claimed_by="web_1:7")
+
+    assert [line.split()[:3] for line in pgqueue("workers").splitlines()[1:]] == [["web_1", "active", "1"]]
+
+
+@pytest.mark.django_db(transaction=True)
+def test_an_interrupted_action_says_how_many_jobs_it_has_changed(monkeypatch, capsys):
+    make_jobs(3)
+    monkeypatch.setattr(querysets, "BATCH_ROWS", 2)
+    apply = mock.Mock(wraps=actions.apply, side_effect=[mock.DEFAULT, KeyboardInterrupt])
+    monkeypatch.setattr(actions, "apply", apply)
+
+    with pytest.raises((KeyboardInterrupt, SystemExit)):
+        call_command("pgqueue", "hold", "--all")
+
+    assert Job.objects.filter(status="held").count() == 2
+    assert "stopped after it had changed or deleted 2 job(s)" in capsys.readouterr().err

@@ -82,6 +82,7 @@ def test_job_runs_on_the_main_thread_as_in_a_worker(pgqueue, settings):
     assert printed == f"Job {job_id} is done. It returned ['MainThread', {settings.LANGUAGE_CODE!r}, 1].\n"
     assert row(job_id, "metadata", "progress__done") == ({"wrapped": True}, 3)
     assert row(other, "status") == ("pending",)
+    assert (started[0]["backend"], started[0]["concurrency"]) == ("default", 1)
 
 
 def test_json_output_is_separate_from_what_the_task_prints(pgqueue):
@@ -148,15 +149,44 @@ def test_dead_letter_that_fails_again_is_not_retried(pgqueue):
     assert job.failed_attempts.count() == 1
 
 
-def test_log_on_the_terminal_has_no_secrets(pgqueue, monkeypatch):
-    task = act.using(metadata={"token": "hunter2"})
-    job_id = job_that(lambda: logging.getLogger("shop").warning("Sending %s", "hunter2"), task)
-    handler = logging.StreamHandler(sys.stderr)
-    monkeypatch.setattr(logging.getLogger(), "handlers", [handler])
+@pytest.mark.parametrize(("name", "stream"), [("", "stderr"), ("django", "stdout"), ("django_pgqueue", "stderr")])
+@pytest.mark.parametrize("formatter", [None, logging.Formatter("own: %(message)s")], ids=["plain", "formatted"])
+def test_log_on_the_terminal_has_no_secrets(pgqueue, monkeypatch, name, stream, formatter):
+    task, logger = act.using(metadata={"token": "hunter2"}), logging.getLogger(name)
+    job_id = job_that(lambda: logger.warning("Sending %s", "hunter2"), task)
+    handler = logging.StreamHandler(getattr(sys, stream))
+    handler.setFormatter(formatter)
+    monkeypatch.setattr(logger, "handlers", [handler])
 
-    pgqueue("run", job_id)
+    output = pgqueue("run", job_id) + pgqueue.errors
 
-    assert "Sending ********" in pgqueue.errors and handler.formatter is None
+    assert f"{'own: ' if formatter else ''}Sending ********" in output and handler.formatter is formatter
+
+
+def test_log_without_a_handler_has_no_secrets(pgqueue, monkeypatch):
+    task, logger = act.using(metadata={"token": "hunter2"}), logging.getLogger("shop")
+    monkeypatch.setattr(logger, "propagate", False)
+
+    pgqueue("run", job_that(lambda: logger.warning("Sending %s", "hunter2"), task))
+
+    assert "Sending ********" in pgqueue.errors
+
+
+def test_a_traceback_has_no_control_characters(pgqueue):
+    pgqueue("run", job_that(raising(ValueError("\x1b[2J"))), code=1)
+
+    assert "[2J" in pgqueue.errors and "\x1b" not in pgqueue.errors
+
+
+def test_the_receivers_of_other_tasks_modules_are_connected_first(pgqueue, monkeypatch):
+    def on_start(**kwargs):
+        Mark.objects.create(note="started")
+
+    monkeypatch.setattr("django_pgqueue.registry.import_task_modules", lambda: worker_process_started.connect(on_start))
+
+    pgqueue("run", nothing.enqueue().id)
+
+    assert worker_process_started.disconnect(on_start) and Mark.objects.exists()
 
 
 def test_expired_job_does_not_start(pgqueue):
@@ -315,6 +345,27 @@ def test_job_that_cannot_run_is_refused(pgqueue, columns, message):
         pgqueue("run", job.pk)
 
     assert row(job.pk, "status", "claim_version") == (job.status, 0)
+
+
+def test_a_refusal_suggests_a_command_for_the_same_backend(pgqueue, settings):
+    settings.TASKS = {"default": backend(), "second": backend()}
+
+    with pytest.raises(CommandError, match=r"run-again .*--backend second"):
+        pgqueue("run", make_job("done", backend="second").pk, "--backend", "second")
+
+
+def test_a_dead_letter_whose_key_is_taken_is_refused(pgqueue):
+    _, job = (make_job(status, job_key="order:1", args=[1, 2]) for status in ("pending", "failed"))
+
+    with pytest.raises(CommandError, match="key"):
+        pgqueue("run", job.pk)
+
+
+def test_a_job_that_its_dependency_cancels_is_refused_with_the_remedy(pgqueue):
+    job = nothing.using(depends_on=[make_job("failed").pk], on_dependency_failure="cancel").enqueue()
+
+    with pytest.raises(CommandError, match=f"requeue --dependencies-of {job.id}"):
+        pgqueue("run", job.id)
 
 
 def test_locked_job_and_open_transaction_are_refused(pgqueue):

@@ -4,6 +4,7 @@ import ast
 import re
 import tomllib
 from contextlib import ExitStack
+from importlib import import_module
 
 import celery
 import pytest
@@ -72,6 +73,9 @@ def test_a_version_outside_the_range_of_the_extra_is_reported(monkeypatch):
     monkeypatch.setattr(celery, "version_info", (newest[0], newest[1] + 1, 0))
 
     assert [message.id for message in check_settings()] == ["django_pgqueue_celery.W001"]
+    for version in TESTED_VERSIONS:
+        monkeypatch.setattr(celery, "version_info", (*version, 0))
+        assert check_settings() == []
     assert extras["celery"][0] == f"celery>={oldest[0]}.{oldest[1]},<{newest[0]}.{newest[1] + 1}"
 
 
@@ -147,6 +151,7 @@ def test_doctor_names_each_setting_and_signal_without_effect(app):
         ({}, {"retry_on_worker_lost": True}, "I004", "add: retry_on_worker_lost"),
         ({}, {"serializer": "yaml"}, "I004", "add: arguments that aren't JSON"),
         ({"accept_content": [f"a/pickle{number}" for number in range(12)]}, {}, "I007", "a/pickle7 and 2 more"),
+        ({"beat_schedule": {"a": {"task": "mail.send", "schedule": 60, "options": {"queue": "x"}}}}, {}, "W004", "'a'"),
         ({"accept_content": None}, {"queue": "x"}, "E006", "isn't allowed"),
     ],
 )
@@ -186,6 +191,40 @@ def test_beat_entries_are_not_examined_while_celery_beat_runs_them(app, changes)
     app.conf.update(changes, beat_schedule={"fast": {"task": "mail.send", "schedule": 0.1}})
 
     assert (check_settings(), differences("W004")) == ([], "")
+
+
+@pytest.mark.parametrize("attributes", [{"queue": "email"}, {"acks_on_failure_or_timeout": False}, {"run": print}])
+def test_doctor_is_silent_about_a_task_that_works_as_before(app, monkeypatch, attributes):
+    for name, value in attributes.items():
+        monkeypatch.setitem(vars(app.tasks[f"{TASKS}.add"]), name, value)
+
+    assert f"{TASKS}.add" not in differences("")
+
+
+def test_doctor_does_not_repeat_a_system_check(app):
+    app.conf.update(accept_content=["json", "pickle"], beat_scheduler="redbeat.RedBeatScheduler")
+
+    assert (len(check_settings()), differences("I007"), differences("W009")) == (2, "", "")
+
+
+def test_doctor_reports_tasks_that_cannot_be_imported(monkeypatch):
+    monkeypatch.setattr("django_pgqueue.contrib.celery.doctor.loaded_app", lambda: import_module("missing_tasks"))
+
+    assert "missing_tasks" in differences("E004")
+
+
+def test_progress_is_not_hidden_if_the_results_are_elsewhere(app, monkeypatch):
+    assert differences("W011")
+
+    monkeypatch.setattr(type(app.backend), "TaskModel", None)
+
+    assert not differences("W011")
+
+
+def test_a_declared_queue_must_be_allowed_even_without_a_route(app):
+    app.amqp.queues.add("feeds")
+
+    assert [each.msg for each in check_settings()] == ["Sending a Celery task to these queues will fail: feeds."]
 
 
 def test_any_queue_is_allowed_if_the_backend_lists_none(app, settings):

@@ -231,3 +231,13 @@ def test_a_probe_is_taken_only_for_an_outage_of_that_queue(change):
     Pause.objects.update(probe_at=ago(60), **change)
 
     assert paused_queues.take_probe(connection, "default", "email") == (not change)
+
+
+def test_a_pause_may_be_longer_than_any_date_and_a_long_reason_is_cut():
+    pause("email", seconds=1e300)
+    paused_queues.report_outage(connection, "default", "slow", "x" * 10_000)
+
+    by_hand, outage = sorted(map(str, paused_queues.pauses(connection, "default")))
+
+    assert "paused by anna" in by_hand and not by_hand.endswith(": ")
+    assert "paused by an outage" in outage and len(outage) < 1_000

@@ -14,7 +14,7 @@ from django_pgqueue.models import Job
 from django_pgqueue.schedules import declared
 from django_pgqueue.testing import aadvance_time, advance_time, assert_enqueued, run_jobs
 from tests.support.app import tasks
-from tests.support.helpers import row
+from tests.support.helpers import backend, row
 from tests.support.schedules import make_schedule
 
 MINUTE, HOUR, DAY = timedelta(minutes=1), timedelta(hours=1), timedelta(days=1)
@@ -221,8 +221,24 @@ class TestSchedules:
 
         assert not Job.objects.exists()
 
+    def test_as_many_ticks_as_the_limit_are_allowed(self):
+        schedule(every=HOUR)(tasks.nothing)
+
+        assert len(advance_time(2 * HOUR, schedules=True, limit=2)) == 2
+
+    def test_retired_schedules_and_those_of_other_backends_do_not_tick(self, settings):
+        settings.TASKS = {"default": backend(), "second": backend()}
+        schedule(every=HOUR, name="shared", args=["tick"])(tasks.echo)
+        schedule(every=HOUR)(tasks.nothing.using(backend="second"))
+        make_schedule(name="shared", backend="second")
+        make_schedule(fingerprint="f", retired_at=datetime(2020, 1, 1, tzinfo=UTC))
+
+        assert values(advance_time(HOUR, schedules=True)) == ["tick"]
+        assert Job.objects.count() == 1
+
     def test_invalid_selections_are_refused(self):
         with pytest.raises(ValueError, match="echo has no schedule"):
             advance_time(HOUR, schedules=[tasks.echo])
-        with pytest.raises(TypeError, match="a list of tasks"):
-            advance_time(HOUR, schedules=tasks.echo)
+        for selection in (tasks.echo, ["echo"]):
+            with pytest.raises(TypeError, match="a list of tasks"):
+                advance_time(HOUR, schedules=selection)

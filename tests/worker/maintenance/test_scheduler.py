@@ -4,6 +4,7 @@ import logging
 from datetime import UTC, datetime, timedelta
 from functools import partial
 
+import psycopg
 import pytest
 
 from django_pgqueue import registry
@@ -13,7 +14,7 @@ from django_pgqueue.db.client.connection import WatchedConnection
 from django_pgqueue.db.monitoring import health
 from django_pgqueue.models import Declaration, Job, Schedule, ScheduleProgress
 from django_pgqueue.worker.child.startup import schedule_sync
-from django_pgqueue.worker.maintenance.scheduler import changes_to
+from django_pgqueue.worker.maintenance.scheduler import LOCKED_PAUSE_SECONDS, changes_to, tick_of
 from tests.support.app import tasks
 from tests.support.app.tasks import add, confirm_order
 from tests.support.helpers import InThread, here, second_connection, sql, wait_until
@@ -69,6 +70,16 @@ def test_a_tick_enqueues_a_job_and_plans_the_next_tick(worker):
     )
     state = progress("sum")
     assert (state.last_at, state.last_job_id, state.next_at) == (tick, job.pk, tick + RARELY)
+
+
+def test_a_schedule_that_is_declared_after_the_first_poll_is_noticed(worker):
+    only = worker()
+    only.work()
+
+    only.declare(changed())
+    only.work()
+
+    assert progress("report").next_at is not None
 
 
 def test_a_new_schedule_waits_for_its_first_tick(worker):
@@ -175,6 +186,26 @@ def test_missed_all_backfills_one_day_or_else_the_latest_tick(worker):
     only.work()
 
     assert jobs().count() in (24 + 1, 25 + 1)  # if an hour has just begun
+
+
+@pytest.mark.parametrize(("interval", "first_day"), [(None, 20), (7 * 86_400, 14)])
+def test_missed_all_goes_back_at_least_as_far_as_the_interval_of_a_burst(interval, first_day):
+    planned, present = datetime(2026, 3, 1, tzinfo=UTC), datetime(2026, 3, 20, 12, tzinfo=UTC)
+    due = schedule_statements.Due(1, "daily", None, "@daily", None, "UTC", "all", planned, present)
+
+    assert tick_of(due, interval).at == planned.replace(day=first_day)
+
+
+def test_a_new_timing_makes_up_no_ticks_since_the_last_run(worker):
+    row = make_schedule(expression="0 0 29 2 *")
+    only = worker()
+    only.work()
+    ScheduleProgress.objects.update(last_at=now() - 2 * RARELY)
+
+    row.write(expression="", every_seconds=RARELY_SECONDS)
+    only.work()
+
+    assert not jobs()
 
 
 # ---- overlap
@@ -487,6 +518,43 @@ def test_a_locked_job_key_does_not_block_other_schedules(worker):
     assert progress("held up").next_at < now()
 
 
+def test_schedules_that_run_into_locks_are_each_tried_again_after_a_pause(worker, monkeypatch, clock):
+    *held_up, _ = (make_schedule(name=name, every_seconds=RARELY_SECONDS).pk for name in "abc")
+    only = worker()
+    only.work()
+    ScheduleProgress.objects.update(next_at=make_tick("a"))
+    enqueue_ticks = schedule_statements.enqueue_ticks
+
+    def enqueue_unless_locked(connection, ticks, notify):
+        if any(tick.schedule_id in held_up for tick in ticks):
+            raise psycopg.errors.LockNotAvailable
+        return enqueue_ticks(connection, ticks, notify)
+
+    def count_jobs_after_some_steps():
+        for _ in range(6):
+            only.scheduler.run_once()
+        return jobs().count()
+
+    monkeypatch.setattr(schedule_statements, "enqueue_ticks", enqueue_unless_locked)
+    assert count_jobs_after_some_steps() == 1
+    held_up.clear()
+    assert count_jobs_after_some_steps() == 1
+    clock.now += LOCKED_PAUSE_SECONDS
+    assert count_jobs_after_some_steps() == 3
+
+
+def test_only_one_worker_at_a_time_changes_the_definitions(worker):
+    first, second = worker("a"), worker("b", declares=changed())
+
+    with first.session.transaction() as connection:
+        assert schedule_statements.try_lock(connection)
+        second.work()
+        assert not Schedule.objects.exists()
+
+    second.work()
+    assert Schedule.objects.exists()
+
+
 # ---- crashes
 
 
@@ -769,6 +837,35 @@ def test_only_a_new_schedule_continues_a_former_one_and_it_prefers_the_active_on
     changes = changes_to(schedule_statements.states(worker().session.connection, "default"), declared)
 
     assert [each.name for each in changes.predecessors.values()] == predecessors
+
+
+def test_a_rename_replaces_the_old_schedule_even_if_another_module_cannot_be_imported(worker, releases):
+    old = worker("old", declares=releases[0] | {"in that module": definition()})
+    old.work()
+    old.shut_down()
+
+    worker("new", declares=releases[1], is_complete=False).work()
+
+    assert active_schedules() == {NEW_NAME: True, "in that module": True}
+
+
+def test_a_worker_that_is_still_importing_retires_nothing(worker):
+    make_schedule(name="report", fingerprint="f")
+
+    worker().work()
+
+    assert active_schedules() == {"report": True}
+
+
+def test_a_retired_schedule_does_not_keep_a_worker_from_the_others(worker):
+    make_schedule(name="gone", fingerprint="f", retired_at=now())
+    only = worker(declares={"stays": definition()})
+    only.work()
+    make_tick("stays")
+
+    only.work()
+
+    assert jobs().count() == 1
 
 
 def test_a_deploy_does_not_make_up_a_run_from_before_the_schedule_was_enabled(worker):
