@@ -79,7 +79,9 @@ def test_dead_letter_without_attempts_is_listed_and_linked(admin):
 
 def test_group_links_to_its_jobs(admin):
     letters = make_dead_letters(2, fingerprint="a", task_path="tests.support.app.tasks.zwölf & drei")
-    make_dead_letters(1, fingerprint="b")
+    make_dead_letters(1, fingerprint="a")
+    make_dead_letters(1, fingerprint="b", task_path=letters[0].task_path)
+    make_attempt(make_job("pending", task_path=letters[0].task_path), fingerprint="a")
 
     page = text_of(admin.get(PAGE))
     [link] = [group.query for group in dead_letters.groups(connection)[0] if group.jobs == 2]

@@ -4,6 +4,7 @@ import json
 import re
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
+from unittest import mock
 from zoneinfo import ZoneInfo
 
 import pytest
@@ -11,7 +12,7 @@ from django.utils import timezone
 
 from django_pgqueue.admin import JobAdmin, jobs
 from django_pgqueue.core.masking import MASK, unmask
-from django_pgqueue.models import Job, slices
+from django_pgqueue.models import Job, JobQuerySet, slices
 from django_pgqueue.models.calls import call_of
 from tests.support.admin_pages import (
     LIST,
@@ -389,3 +390,37 @@ def test_an_edit_says_that_the_new_key_is_taken(admin):
 
     assert "has the key of these arguments" in message
     assert (job.status, job.args) == ("failed", [1])
+
+
+@pytest.mark.parametrize(
+    ("action", "text"), [("move", "in the queue slow with priority 7"), ("reschedule", "current time is .*2026")]
+)
+def test_a_form_shows_the_current_value(admin, action, text):
+    job = make_job(queue_name="slow", priority=7, available_at=NOON)
+
+    assert re.search(text, without_tags(text_of(admin.get(f"{LIST}{job.pk}/{action}/"))))
+
+
+def test_an_action_on_a_deleted_job_says_so(admin):
+    assert "Perhaps it was deleted" in text_of(run_page_action(admin, "cancel", Job(pk=0)))
+
+
+def test_the_job_of_an_unknown_task_has_every_button_but_that_for_editing(admin):
+    known, unknown = make_job("failed", args=[1, 2]), make_job("failed", task_path="shop.tasks.gone")
+
+    assert page_actions(admin, known) - page_actions(admin, unknown) == {"edit_and_requeue"}
+
+
+@pytest.mark.parametrize("run", [run_action, run_page_action])
+def test_an_action_without_a_form_shows_why_it_was_refused(admin, monkeypatch, run):
+    for owner in (Job, JobQuerySet):
+        monkeypatch.setattr(owner, "hold", mock.Mock(side_effect=ValueError("Not now.")))
+
+    assert messages_of(run(admin, "hold", make_job())) == [("error", "Not now.")]
+
+
+@pytest.mark.parametrize(("field", "text", "kind"), [("args", "{}", "array"), ("kwargs", "[]", "object")])
+def test_a_whole_call_needs_an_array_and_an_object(admin, field, text, kind):
+    response = edit(admin, make_job("failed", args=[1, 2]), "?raw=1", **{field: text})
+
+    assert f"JSON {kind}" in response.context["form"].errors[field][0]

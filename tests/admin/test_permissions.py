@@ -186,7 +186,7 @@ def test_a_change_needs_exactly_its_permission(client_with, endpoint):
 
 @pytest.mark.parametrize("endpoint", [each for each in ENDPOINTS if not each.action], ids=str)
 def test_a_url_refuses_other_staff_and_reading_it_changes_nothing(client_with, monkeypatch, endpoint):
-    monkeypatch.setattr(Job, "stack", lambda job: "")  # it would wait for a worker
+    monkeypatch.setattr(Job, "stack", lambda job: "sleep()")  # it would wait for a worker
     change = CHANGES.get(endpoint.name)
     row = change.make_row() if change else READ_ONLY[endpoint.model][0]()
     before = stored_rows()

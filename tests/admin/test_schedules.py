@@ -8,11 +8,12 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
+import django_pgqueue
 from django_pgqueue import registry
 from django_pgqueue.compat import DummyBackend
 from django_pgqueue.models import Job, Schedule, ScheduleProgress
 from tests.support.admin_pages import NOON, facts_of, history, make_job, messages_of, text_of
-from tests.support.app import action_tasks, admin_tasks
+from tests.support.app import action_tasks, admin_tasks, tasks
 from tests.support.forms import submit_form
 from tests.support.helpers import backend, here
 from tests.support.schedules import make_schedule
@@ -413,7 +414,9 @@ def test_a_refused_form_keeps_what_was_typed(admin):
 def test_a_masked_secret_cannot_be_moved(admin):
     schedule = make_schedule(task_path=admin_tasks.log_in.module_path, args=["ada", "hunter2"])
 
-    assert "args" in errors_of(submit_form(admin.get(page_of(schedule)), args='["********", "new", 1]'))
+    response = submit_form(admin.get(page_of(schedule)), args='["********", "new", 1]')
+
+    assert "cannot be moved" in errors_of(response)["args"][0]
     assert Schedule.objects.get().args == ["ada", "hunter2"]
 
 
@@ -436,3 +439,20 @@ def test_a_refused_edit_is_shown_below_the_stored_schedule(admin):
     page = submit_form(admin.get(page_of(schedule)), expression="@hourly", priority="101")
 
     assert "@daily" in facts_of(text_of(page), "details").values()
+
+
+def test_an_edit_corrects_a_call_that_cannot_be_read(admin):
+    schedule = make_schedule(task_path=TASK, args=["x", 2], keys={"arg_types": {"args": {"0": "uuid"}}})
+
+    stored = submit(admin, schedule, args="[1, 2]")
+
+    assert (stored["args"], stored["keys"]) == ([1, 2], None)
+
+
+def test_a_key_follows_an_edit_even_if_the_task_requires_the_tick(admin, monkeypatch):
+    task = django_pgqueue.task(job_key="sum:{a}")(tasks.add.func)
+    monkeypatch.setattr(registry, "find", lambda path: task)
+    schedule = Schedule.for_task(task, "acme", "@daily", args=[1], tick_argument="b")
+    schedule.save()
+
+    assert submit(admin, schedule, args="[2]")["keys"] == {"job_key": "sum:2"}

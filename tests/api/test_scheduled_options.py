@@ -7,7 +7,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from django_pgqueue import schedules, task
+from django_pgqueue import registry, schedules, task
 from django_pgqueue.compat import InvalidTask
 from django_pgqueue.core.annotations import with_annotated_types
 from django_pgqueue.core.keys import resolve_keys
@@ -275,3 +275,26 @@ def test_format_spec_in_a_key_applies_to_the_typed_value():
 def test_debounce_cannot_have_a_relative_run_after():
     with pytest.raises(InvalidTask, match="cannot be combined with run_after"):
         keyed.using(if_exists="debounce", delay="1m", max_delay="5m", run_after=60)
+
+
+def test_a_schedule_cannot_be_created_for_a_task_that_workers_would_not_find(monkeypatch):
+    monkeypatch.setattr(registry, "_found", {})
+    monkeypatch.delattr(nothing.module_path)
+
+    with pytest.raises(InvalidTask, match="No worker could run this task"):
+        Schedule.for_task(nothing, "lost", "@daily")
+
+
+def test_a_scheduled_call_may_be_as_large_as_the_backend_allows(settings):
+    settings.TASKS = {"default": backend(MAX_JSON_BYTES="2M")}
+    args = ["x" * 1_200_000, ""]
+
+    assert Schedule.for_task(add, "large", "@daily", args=args).args == args
+
+
+def test_a_set_of_arguments_gets_a_warning(monkeypatch):
+    monkeypatch.setattr(schedules, "declared", {})
+    monkeypatch.setattr(schedules, "declared_outside_tasks", set())
+
+    with pytest.warns(RuntimeWarning, match="order of the arguments is undefined"):
+        schedules.schedule("@daily", name="unordered", args={1, 2})(add)

@@ -113,13 +113,17 @@ def test_a_row_with_invalid_types_fails_only_its_job(types):
     ("name", "text"),
     [
         *((name, text) for name in typed_values._PARSERS for text in ("", "\n", "soon")),
-        ("time", "18.30"),
-        ("datetime:Europe/Berlin", "2030-05-17 18.30"),
         ("timedelta", "9" * 20),
     ],
 )
 def test_text_that_is_not_of_its_type_is_refused(name, text):
     with pytest.raises(ValueError, match="is not a valid"):
+        typed_values.parse(text, name)
+
+
+@pytest.mark.parametrize(("name", "text"), [("time", "18.30"), ("datetime:Europe/Berlin", "2030-05-17 18.30")])
+def test_a_period_does_not_separate_hours_and_minutes(name, text):
+    with pytest.raises(ValueError, match="with a colon"):
         typed_values.parse(text, name)
 
 
@@ -152,6 +156,11 @@ def test_a_typed_value_is_a_literal_key():
 
     assert row(result.id, "job_key", "lane") == (str(ID), "order:1")
     assert tasks.step.enqueue_many([[]], job_keys=[ID]) == [int(result.id)]
+
+
+@pytest.mark.parametrize("text", ["sNaN", "1E+9999", "1E-9999"])
+def test_an_extreme_decimal_is_a_short_key(text):
+    assert row(tasks.step.using(job_key=Decimal(text)).enqueue().id, "job_key") == (text,)
 
 
 def test_a_decimal_typed_as_a_json_number_keeps_its_digits():

@@ -2,6 +2,7 @@
 
 import json
 import re
+from dataclasses import replace
 from datetime import timedelta
 from html import unescape
 
@@ -10,6 +11,7 @@ from django.contrib.admin.models import LogEntry
 from django.core.management import CommandError
 from django.db import connection
 
+from django_pgqueue import registry
 from django_pgqueue.core.formatting import format_timestamp
 from django_pgqueue.core.keys import UNLIMITED, Group
 from django_pgqueue.db.limits import overrides
@@ -83,6 +85,9 @@ def test_the_reply_as_json(pgqueue):
         ("tenant:* --max-running 1", "is not a pattern"),
         ("limit: --max-running 1", "starts with limit: or order:"),
         ("#x --max-running 1", "starts with limit: or order:"),
+        ("123 --max-running 1", "starts with limit: or order:"),
+        ("override:0123 --reset", "has ended or was replaced"),
+        pytest.param(f"limit:{'x' * 5_000} --max-running 1", "starts with limit: or order:", id="too long"),
         ("#0 --max-running 1", "not in a concurrency group"),
         (f"{TWO.name} --max-running -1", "max.running"),
         (f"{TWO.name} --max-running 1 --for 0", "more than 0"),
@@ -193,6 +198,38 @@ def test_the_command_changes_the_database_of_its_backend(pgqueue, settings):
     pgqueue("limit", "limit:acme", "--reset", "--backend", "second")
 
     assert list_overrides(using="other") == []
+
+
+def test_a_task_with_only_a_rate_has_its_limits_even_without_jobs(monkeypatch):
+    task = replace(lane_tasks.without_key, rate_limit="6/m")
+    monkeypatch.setattr(registry, "find", lambda path: task)
+
+    changes = [override_limit(task.module_path, rate=rate) for rate in ("120/h", "3/m")]
+
+    assert [(str(each.old), str(each.new)) for each in changes] == [("6/m", "2/m"), ("2/m", "3/m")]
+
+
+@pytest.mark.parametrize(("group", "limit", "message"), [(7, 1, "A group is a name"), (TWO.name, -1, "max_running")])
+def test_the_function_refuses_what_a_command_cannot_pass(group, limit, message):
+    with pytest.raises((TypeError, ValueError), match=message):
+        override_limit(group, max_running=limit)
+
+
+def test_the_form_describes_the_override_and_the_history_names_the_group(admin):
+    override_limit(TWO.name, max_running=1, by="ann")
+    assert "by ann" in text_of(admin.get(f"{LIST}groups/override/", {"group": TWO.name}))
+
+    admin.post(f"{LIST}groups/reset/", {"group": TWO.name})
+
+    assert TWO.name in LogEntry.objects.get().object_repr
+    assert "has ended" in text_of(admin.post(f"{LIST}groups/reset/", {"group": "override:0123"}, follow=True))
+
+
+@pytest.mark.parametrize("page", ["override", "reset"])
+def test_the_admin_also_requires_the_permission_to_view_jobs(make_staff, page):
+    response = make_staff("pause_queue").post(f"{LIST}groups/{page}/", {"group": TWO.name, "max_running": 0})
+
+    assert (response.status_code, list_overrides()) == (403, [])
 
 
 def test_a_rate_alone_can_replace_a_rate_or_come_with_a_limit():
@@ -317,6 +354,7 @@ def test_a_secret_key_stays_masked_and_can_be_reset(pgqueue, admin, job_is):
         override_tasks.call_api.enqueue(api_key="hunter2hunter2")
     if job_is == "done":
         run_next()
+        make_job("done")
     override_limit("limit:hunter2hunter2", max_running=0)
     if job_is == "enqueued later":
         override_tasks.call_api.enqueue(api_key="hunter2hunter2")

@@ -265,7 +265,7 @@ def test_the_grants_of_earlier_releases_suffice_for_everything_else(pgqueue, adm
         ("pause-task --for 2h", "Specify the task"),
         ("pause-task --note why", "Specify the task"),
         ("pause-task harmful --for 0", "more than 0"),
-        ("resume harmful", "use resume-task"),
+        *((f"resume {name}", "use resume-task") for name in ("harmful", PATH)),
     ],
 )
 def test_a_call_that_would_do_nothing_is_refused(pgqueue, settings, call, message):
@@ -326,6 +326,16 @@ def test_the_admin_says_so_too(admin, path, data):
     page = run_action(admin, "hold", job, query=f"?task={path}", **data)
 
     assert ("pause their queue too" in text_of(page)) == (path == PATH)
+
+
+@pytest.mark.parametrize(("query", "is_warned"), [("", True), ("?status=pending", True), ("?status=held", False)])
+def test_the_admin_says_so_for_all_matches_unless_no_worker_claims_them(admin, query, is_warned):
+    job = make_job("held", task_path=PATH)
+    paused_tasks.pause(connection, PATH, "ann")
+
+    page = run_action(admin, "cancel", job, query=query, select_across="1")
+
+    assert ("pause their queue too" in text_of(page)) == is_warned
 
 
 @pytest.mark.django_db(transaction=True, databases=["default", "other"])

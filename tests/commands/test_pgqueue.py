@@ -477,3 +477,11 @@ def test_an_interrupted_action_says_how_many_jobs_it_has_changed(monkeypatch, ca
 
     assert Job.objects.filter(status="held").count() == 2
     assert "stopped after it had changed or deleted 2 job(s)" in capsys.readouterr().err
+
+
+def test_list_shows_the_progress_of_a_running_job_but_the_error_of_a_failed_one(pgqueue):
+    for status in ("failed", "running"):
+        make_job(status, progress={"done": 7, "total": None, "message": ""}, last_error="OSError", attempts=1)
+    make_job()
+
+    assert [line.partition(" attempt ")[2][6:] for line in pgqueue("list").splitlines()] == ["", ", 7", ": OSError"]

@@ -44,6 +44,15 @@ def tick(declared):
     Schedule.objects.create(backend="default", name=declared.name, **declared.definition(5)).run_now()
 
 
+def test_a_tick_cannot_change_the_arguments_of_the_next(app):
+    app.conf.beat_schedule = {"sum": {"task": f"{TASKS}.total", "schedule": 60, "args": [[1, 2]]}}
+    ([numbers], _), _ = beat.call_of_tick(app, [[1, 2]], {}, {beat.ENTRY: "sum"})
+
+    numbers.clear()  # as a custom apply_async() may
+
+    assert app.conf.beat_schedule["sum"]["args"] == [[1, 2]]
+
+
 def test_an_entry_becomes_a_schedule_of_its_own_task(app):
     entry = {
         "task": "mail.send",

@@ -301,6 +301,7 @@ def test_a_node_reports_its_own_tasks(app):
     ]
     assert listed(inspect.reserved()) == [[reserved.id, "celery@a", None, False, None]]
     assert [inspect.active(safe)["celery@a"][0]["args"] for safe in (False, True)] == [[1, 2], "(1, 2)"]
+    assert inspect._request("reserved", safe=True)["celery@a"][0]["args"] == "(3, 4)"
     found = inspect.query_task(early.id, reserved.id)
     assert {key: state for key, (state, _) in found["celery@a"].items()} == {
         early.id: "active",

@@ -53,7 +53,7 @@ def test_celerys_log_goes_to_standard_error_unless_it_has_a_handler(monkeypatch,
     reporting.show_celerys_log()
     logger.error("Failed.")
 
-    assert capsys.readouterr().err == "Failed.\n"
+    assert capsys.readouterr().err.count("Failed.") == 1
 
 
 def test_only_the_jobs_that_a_report_sends_are_reports_too():

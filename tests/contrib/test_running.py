@@ -169,6 +169,15 @@ def test_an_eager_call_is_not_warned_about_its_progress(caplog):
     assert "update_state()" not in caplog.text
 
 
+def test_a_large_result_is_only_named_on_the_job():
+    table = [["x" * 50] * 20] * 20
+    result = tasks.render.delay(table)
+
+    run_jobs()
+
+    assert (result.get(timeout=1), job_of(result).return_value) == (table, "<list>")
+
+
 def test_a_failed_result_has_its_traceback(app):
     app.conf.result_extended = True
     result = tasks.fail.delay()

@@ -241,3 +241,11 @@ def test_a_pause_may_be_longer_than_any_date_and_a_long_reason_is_cut():
 
     assert "paused by anna" in by_hand and not by_hand.endswith(": ")
     assert "paused by an outage" in outage and len(outage) < 1_000
+
+
+@pytest.mark.parametrize(("name", "message"), [("slow", r"has not paused 'slow'\.$"), ("nowhere", "QUEUES")])
+def test_resuming_the_wrong_queue_does_not_suggest_removing_another_pause(name, message):
+    pause("email")
+
+    with pytest.raises(CommandError, match=message):
+        call_command("pgqueue", "resume", name)

@@ -63,6 +63,7 @@ def test_a_renamed_task_declares_the_schedule_that_it_continues(monkeypatch):
 
 
 def test_the_schedule_of_a_task_that_workers_cannot_find_is_logged_and_left_out(monkeypatch, caplog):
+    monkeypatch.setattr(schedules, "declared_outside_tasks", set())
     with mock.patch.dict(schedules.declared, clear=True):
         schedule("@daily", name="lost")(tasks.nothing)
         schedule("@daily", name="found", args=[1, 2])(tasks.add)

@@ -17,7 +17,16 @@ from django_pgqueue.worker.child.startup import schedule_sync
 from django_pgqueue.worker.maintenance.scheduler import LOCKED_PAUSE_SECONDS, changes_to, tick_of
 from tests.support.app import tasks
 from tests.support.app.tasks import add, confirm_order
-from tests.support.helpers import InThread, here, second_connection, sql, wait_until
+from tests.support.helpers import (
+    InThread,
+    here,
+    pid_of,
+    second_connection,
+    sql,
+    wait_for_waiter,
+    wait_patiently,
+    wait_until,
+)
 from tests.support.schedules import (
     MINUTE,
     RARELY,
@@ -553,6 +562,23 @@ def test_only_one_worker_at_a_time_changes_the_definitions(worker):
 
     second.work()
     assert Schedule.objects.exists()
+
+
+def test_a_definition_is_not_replaced_while_another_worker_serves_it(worker):
+    only = worker(declares={"report": definition()})
+    only.work()
+    only.declare(changed())
+    wait_patiently(only.session.connection)
+
+    with second_connection() as other:
+        sql(other, "BEGIN")
+        sql(other, "SELECT FROM django_pgqueue_scheduleprogress FOR UPDATE")
+        replacing = InThread(only.work)
+        wait_for_waiter(pid_of(other))
+        unchanged = sql(other, "SELECT args::text FROM django_pgqueue_schedule FOR SHARE SKIP LOCKED")
+    replacing.result()
+
+    assert (unchanged, Schedule.objects.get().args) == ([("[]",)], [3, 4])
 
 
 # ---- crashes
