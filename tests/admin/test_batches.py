@@ -60,6 +60,8 @@ def state():
     return [(round((due - timezone.now()) / timedelta(hours=1)), *others) for due, *others in rows]
 
 
+@pytest.mark.system
+@pytest.mark.versions
 @pytest.mark.parametrize(
     ("run", "name", "options"),
     [

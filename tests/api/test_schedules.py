@@ -314,6 +314,7 @@ def uneven(expression, values, minutes):
     return cron(expression.format(values=",".join(map(str, values)), hour=minutes // 60, minute=minutes % 60))
 
 
+@pytest.mark.system
 @pytest.mark.parametrize(("expression", "choices", "minutes"), UNEVEN)
 def test_small_moves_of_uneven_times_neither_skip_nor_double_a_run(expression, choices, minutes):
     rng, start, tried = random.Random(7), utc("2026-05-05T00:00"), 0
@@ -374,6 +375,8 @@ def handle(timing, planned, now, missed="latest"):
     return tick_of(Due(1, "name", None, *timing, missed, planned, now))
 
 
+@pytest.mark.system
+@pytest.mark.versions
 @pytest.mark.parametrize("missed", ["latest", "all", "skip"])
 @pytest.mark.parametrize(("expression", "choices", "minutes"), UNEVEN)
 def test_workers_with_different_tzdata_run_each_local_time_once(expression, choices, minutes, missed):

@@ -450,6 +450,7 @@ def test_show_has_a_refunded_attempt_without_a_traceback_and_the_call_before_an_
     assert re.search(r"\d{4} ada: Edited.* The call was .*1.*2", text)
 
 
+@pytest.mark.system
 def test_the_stack_of_a_job_that_is_not_running_is_an_error(pgqueue):
     with pytest.raises(CommandError, match="running"):
         pgqueue("stack", make_job().pk)

@@ -89,6 +89,8 @@ def changed_models(before, after):
     return {model for model in before if before[model] != after[model]}
 
 
+@pytest.mark.system
+@pytest.mark.versions
 @pytest.mark.parametrize("second_database", ["default", "other"])
 @pytest.mark.parametrize(
     ("name", "calls", "changes"),

@@ -63,6 +63,8 @@ def answer():
     return 42
 
 
+@pytest.mark.system
+@pytest.mark.versions
 @pytest.mark.parametrize("sender", ["apply_async", "beat"])
 @pytest.mark.parametrize(("option", "chosen", "winner"), precedence.cases(LEVELS))
 def test_the_most_specific_level_applies(app, request, sender, option, chosen, winner):

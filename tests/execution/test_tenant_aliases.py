@@ -41,6 +41,8 @@ def run_round(request, make_slots, monkeypatch):
     here(f"DROP ROLE {', '.join(ROLES)}")
 
 
+@pytest.mark.system
+@pytest.mark.versions
 @pytest.mark.parametrize(
     ("limit_name", "used", "aliases", "are_kept"),
     [
@@ -57,6 +59,8 @@ def test_idle_sessions_are_closed_if_that_makes_room(run_round, limit_name, used
     assert len({*first, *second}) == (3 if are_kept else 6)
 
 
+@pytest.mark.system
+@pytest.mark.versions
 def test_a_child_that_needs_no_login_notices_a_full_server_and_its_recovery(run_round, clock):
     before = run_round("max_connections", 10)
     assert run_round("max_connections", 10) == run_round("max_connections", 90) == before

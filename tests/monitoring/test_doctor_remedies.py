@@ -44,6 +44,8 @@ def run_all():
 # ---- Sequences
 
 
+@pytest.mark.system
+@pytest.mark.versions
 @pytest.mark.parametrize("position", ["1, false", "max(id)"], ids=["not copied", "copied by a generic script"])
 @pytest.mark.parametrize("call", ["replaced", "deferred"])
 def test_new_jobs_keep_their_order_after_the_sequence_is_repaired(position, call):
@@ -200,6 +202,8 @@ def use_queue():
         return run_all()
 
 
+@pytest.mark.system
+@pytest.mark.versions
 @pytest.mark.parametrize("forgotten", ["functions", "views", "functions and views", "a table", "the sequence"])
 def test_the_queue_works_again_after_an_incomplete_change_of_owner_is_repaired(old_owner, forgotten):
     give_tables(NEW_OWNER, TABLES + views())

@@ -95,6 +95,8 @@ def outcome_of(slots, action, task=tasks.act):
     return type(attempted.outcome)
 
 
+@pytest.mark.system
+@pytest.mark.versions
 @direct
 @every_use
 @pytest.mark.parametrize(
