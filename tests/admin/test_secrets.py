@@ -91,7 +91,7 @@ def page_names(patterns):
 
 @pytest.mark.system
 def test_no_page_shows_a_secret(admin, planted, monkeypatch):
-    monkeypatch.setattr(Job, "stack", lambda job: "")  # a stack has no values, and would wait for a worker
+    monkeypatch.setattr(Job, "stack", lambda job: "sleep()")  # a stack has no values, and would wait for a worker
     answer = {"action": "answer_selected", "_selected_action": [0], "select_across": "1", "index": 0}
     responses = {
         "confirmation": run_action(admin, "requeue", planted["failed"], select_across="1"),
