@@ -15,7 +15,7 @@ from .expiry import ANY_EXPIRING
 REPORT_SECONDS = 10.0  # the longest time between a worker's reports
 SILENT_AFTER_SECONDS = 30.0  # a worker that hasn't reported for this long counts as dead
 MAX_WAIT_SECONDS = 300.0  # work that is later than this, beyond any interval between runs, is a problem
-RELEASE = 11  # counts the releases, from 1 for 0.1.0
+RELEASE = 12  # counts the releases, from 1 for 0.1.0
 
 # Expressions on a row of django_pgqueue_worker. The first three releases don't store their number.
 IS_ALIVE = f"stopped_at IS NULL AND seen_at > clock_timestamp() - interval '{SILENT_AFTER_SECONDS:g} s'"

@@ -71,6 +71,7 @@ def test_a_released_worker_that_ignores_a_feature_is_reported(site, start_worker
         ("0.8.0", 8),
         ("0.9.0", 9),
         ("0.10.0", 10),
+        ("0.11.0", 11),
     ],
 )
 def test_a_recent_worker_runs_beside_a_current_one_without_a_problem(site, start_worker, release, number):

@@ -20,6 +20,6 @@ def test_nothing_that_was_released_is_missing_or_changed(site):
 
 
 @pytest.mark.history
-@pytest.mark.parametrize("release", RELEASES)
-def test_the_list_covers_the_release(site, release):
-    assert sorted(public_api(site, release) - RELEASED) == []
+def test_the_list_covers_the_last_release(site):
+    """That release passed the test above, so it has the names of all earlier ones."""
+    assert sorted(public_api(site, [*RELEASES][-1]) - RELEASED) == []
