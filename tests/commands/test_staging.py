@@ -109,7 +109,7 @@ def test_the_steps_that_it_names_leave_nothing_to_requeue(database, pgqueue):
     pgqueue("prepare-staging", "--noinput")
 
     for step in pgqueue.errors.splitlines()[1:]:
-        assert step.strip() in (DOCS / "operations/routine.md").read_text()
+        assert step.strip() in (DOCS / "operations/database.md").read_text()
         pgqueue(*step.split()[2:])
 
     assert not Job.objects.exists() and "dead_letters" not in findings()
@@ -138,7 +138,7 @@ def test_it_fails_if_a_job_is_left():
 @pytest.mark.system
 def test_the_commands_on_the_page_work_and_uninstall_everything(monkeypatch):
     monkeypatch.setattr("sys.stdin", StringIO(f"{connection.settings_dict['NAME']}\n"))
-    lines = [line for block in blocks(DOCS / "operations/routine.md", "sh") for line in block.text.splitlines()]
+    lines = [line for block in blocks(DOCS / "operations/database.md", "sh") for line in block.text.splitlines()]
     tasks.add.enqueue(1, 2)
 
     try:

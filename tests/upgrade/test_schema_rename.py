@@ -13,7 +13,7 @@ from tests.support.schedules import make_schedule
 
 @pytest.mark.django_db
 def test_the_queue_works_after_the_documented_repair():
-    [repair] = [block for block in blocks(DOCS / "operations/routine.md", "sql") if "ALTER FUNCTION" in block.text]
+    [repair] = [block for block in blocks(DOCS / "operations/database.md", "sql") if "ALTER FUNCTION" in block.text]
     here('ALTER SCHEMA public RENAME TO "New jobs"')
     here('SET LOCAL search_path = "New jobs"')
     with pytest.raises(ProgrammingError, match="does not exist"), transaction.atomic():
