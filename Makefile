@@ -6,8 +6,9 @@ VENV = .venv
 PIP = $(VENV)/bin/python -m pip --disable-pip-version-check -qq
 MANAGE = $(VENV)/bin/python example_project/manage.py
 MINUTES = 1
-# Each test process starts its own PostgreSQL. With DATABASE_URL, the tests run in a single process.
-TEST_PROCESSES = $(if $(DATABASE_URL),0,3)
+# Each test process starts its own PostgreSQL, and tests/conftest.py derives their number from the cores.
+# With DATABASE_URL, the tests run in a single process.
+TEST_PROCESSES = $(if $(DATABASE_URL),0,auto)
 # Tests start hundreds of workers, which would each recompile the package without cached bytecode.
 unexport PYTHONDONTWRITEBYTECODE
 

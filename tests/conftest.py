@@ -1,4 +1,5 @@
 import gc
+import math
 import os
 import signal
 import sys
@@ -22,6 +23,7 @@ VERSION_TESTS = (
     "tests/integrations/test_database_tools.py",
     "tests/upgrade/test_migrations.py",
 )
+MAX_PROCESSES = 8  # Each has its own PostgreSQL server, and all must fit into a laptop's memory.
 ONLY_ON_LINUX = pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
 LEFT_OUT = pytest.StashKey[int]()  # How many tests the default -m has left out of the files named on the command line.
 
@@ -39,6 +41,13 @@ def pytest_configure() -> None:
     # A shell starts background commands with SIGINT ignored, and tests of Ctrl-C would wait forever.
     if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_xdist_auto_num_workers() -> int:
+    """Tests wait for their database or their workers a third of the time, so three processes fill two cores."""
+    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 2
+    return min(math.ceil(cores * 1.5), MAX_PROCESSES)
 
 
 def pytest_itemcollected(item) -> None:

@@ -55,3 +55,10 @@ def test_the_hint_counts_the_tests_that_its_advice_would_add(tmp_path, arguments
     lines = run.stdout.splitlines()
     assert [line for line in lines if "left out" in line] == hints
     assert "left out" not in lines[-1]
+
+
+@pytest.mark.parametrize(("cores", "processes"), [(1, 2), (2, 3), (4, 6), (64, 8)])
+def test_the_number_of_processes_follows_the_cores(pytestconfig, monkeypatch, cores, processes):
+    monkeypatch.setattr("os.sched_getaffinity", lambda pid: range(cores), raising=False)
+
+    assert pytestconfig.hook.pytest_xdist_auto_num_workers(config=pytestconfig) == processes
