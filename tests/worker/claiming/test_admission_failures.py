@@ -131,6 +131,21 @@ def test_after_a_long_failure_the_repair_routine_recovers_with_admission(clock):
         assert failing() == set()
 
 
+@pytest.mark.parametrize("failing", [0, 1])
+def test_the_health_check_fails_while_admission_fails_in_one_child_of_two(clock, failing):
+    children = [FakeChild(), FakeChild()]
+    with stepped_maintenance() as maintenance:
+        maintenance.reporter.children = lambda: children
+        maintenance.reporter.report()
+        assert "maintenance" not in run_checks()
+
+        children[failing].set_vitals(admission_failing_at=1.0)
+        maintenance.reporter.report()
+
+    check = run_checks()["maintenance"]
+    assert not check.ok and "'admission'" in check.message
+
+
 def test_a_lost_connection_is_not_blamed_on_admission(make_driver):
     driver = make_driver()
     enqueue_in([ORDER] * 2)
