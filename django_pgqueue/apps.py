@@ -1,4 +1,5 @@
 from collections.abc import Callable
+from importlib import import_module
 from typing import Any
 
 from django.apps import AppConfig, apps
@@ -8,6 +9,17 @@ from django.utils.translation import gettext_lazy as _
 from .execution import startup
 from .management.reloader import survive_setup_errors
 from .query_caches import exclude_from_cachalot
+
+# Settings, templates and projects refer to these modules, which might first be imported long after startup. By then,
+# another release may have replaced the files.
+EARLY_IMPORTS = (
+    ".logs",
+    ".middleware",
+    ".overrides",
+    ".sources",
+    ".templatetags.pgqueue_csp",
+    ".templatetags.pgqueue_overview",
+)
 
 
 class PgQueueConfig(AppConfig):
@@ -24,6 +36,8 @@ class PgQueueConfig(AppConfig):
         from . import checks  # noqa: F401 (registers them)
         from .compat import load_framework
 
+        for name in EARLY_IMPORTS:
+            import_module(name, self.name)
         load_framework()
         post_migrate.connect(_repair, sender=self)
         self._call_when_all_are_ready(_finish_setup)

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.helpers import worker_config
-from tests.support.imports import PACKAGE, inside
+from tests.support.imports import MODULES, PACKAGE, ROOT, inside, module_name
 
 pytestmark = pytest.mark.system
 
@@ -52,11 +52,11 @@ from django_pgqueue.worker.child.startup.project import Handover, WorkerConfig, 
 set_up_project(WorkerConfig.from_json(sys.argv[1]), None, None, Handover("", False, "it is a test"))
 note()
 """
-ON_DEMAND = ["worker*", "testing*", "execution.attempt", "messaging.broker", "admin.overview*", "monitoring.doctor"]
+ON_DEMAND = ["worker*", "testing*", "execution.attempt", "messaging.broker", "monitoring.doctor"]
 
 
-def loaded_by(code, *arguments):
-    run = subprocess.run([sys.executable, "-c", SETUP + code, *arguments], capture_output=True, text=True, timeout=120)
+def loaded_by(code, *arguments, setup=SETUP):
+    run = subprocess.run([sys.executable, "-c", setup + code, *arguments], capture_output=True, text=True, timeout=120)
     assert run.returncode == 0, run.stderr
     return [set(json.loads(line)) for line in run.stdout.splitlines()]
 
@@ -106,3 +106,20 @@ def test_a_child_loads_all_that_it_or_a_task_can_reach():
 
     assert reachable_from("", "models", "worker.child.main") - loaded == set()
     assert "opentelemetry" not in loaded
+
+
+def test_a_project_without_the_admin_or_the_bridge_loads_neither():
+    [loaded] = loaded_by("note()", setup=SETUP.replace('"django.contrib.admin.apps.SimpleAdminConfig",', ""))
+
+    assert ours(loaded, ["admin*", "contrib*"]) == []
+    assert {"django.contrib.admin", "celery", "kombu"} & loaded == set()
+    assert set(ours(MODULES, ["templatetags*", "logs", "middleware", "overrides", "sources"])) <= loaded
+
+
+def test_setup_loads_the_whole_admin_and_bridge():
+    """This covers workers too. kombu and Django's templates load some of these modules by name."""
+    setup = SETUP.replace('.apps.SimpleAdminConfig"', '", "django_pgqueue.contrib.celery"')
+    [loaded] = loaded_by("note()", setup=setup)
+
+    needed = {*ours(MODULES, ["admin*"]), *map(module_name, ROOT.glob("contrib/celery/*.py"))}
+    assert needed - loaded == {f"{PACKAGE}.contrib.celery.early_imports"}  # only for a worker that is starting

@@ -17,7 +17,9 @@ class CeleryConfig(AppConfig):
     task_prefix = "celery"
 
     def ready(self) -> None:
-        from . import checks, doctor, lifecycle, reporting, results  # noqa: F401 (registers the checks)
+        # This registers the checks. The runner and the transport would otherwise be imported on first use, when another
+        # release may have replaced the files.
+        from . import checks, doctor, lifecycle, reporting, results, runner, transport  # noqa: F401
 
         lifecycle.connect()
         reporting.connect()

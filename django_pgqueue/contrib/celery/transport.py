@@ -3,6 +3,9 @@ The kombu transport for ``pgqueue://``.
 
 It only publishes: a task becomes a job, and a remote control command is executed in the calling process. Anything else
 that a broker would deliver is refused rather than dropped.
+
+A running process of 0.11.0 or earlier imports this file at its first call, even after an upgrade. So this module and
+`control` may import only names that those releases have.
 """
 
 import threading
@@ -18,8 +21,8 @@ from kombu.transport import virtual
 
 from django_pgqueue.sources import call_synchronously
 
-from . import control, publishing
-from .conf import Options, get_app, get_options, with_worker_command
+from . import conf, control, publishing
+from .conf import Options, get_app, get_options
 from .messages import Message
 
 T = TypeVar("T")
@@ -104,7 +107,7 @@ class Channel(virtual.Channel):
         return self.client.llen(queue)
 
     def _get(self, queue: str, timeout: float | None = None) -> None:
-        advice = with_worker_command("Run `manage.py runworker` instead of `celery worker`.")
+        advice = conf.with_worker_command("Run `manage.py runworker` instead of `celery worker`.")
         raise ImproperlyConfigured(f"Messages cannot be consumed from pgqueue://. {advice}")
 
     def _purge(self, queue: str) -> int:
