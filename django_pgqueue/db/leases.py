@@ -217,6 +217,11 @@ def check_renewable(connection: Connection) -> None:
     change(connection, "LOCK TABLE django_pgqueue_job IN ROW EXCLUSIVE MODE", {})
 
 
+def read_clock(connection: Connection) -> float:
+    """Return the Unix time by the clock with which leases are compared."""
+    return fetch(connection, "SELECT date_part('epoch', clock_timestamp())", {})[0][0]
+
+
 def overdue(connection: Connection, older_than: float) -> tuple[int, float] | None:
     """Return a job whose lease expired more than *older_than* seconds ago, and the seconds since then."""
     return next(iter(fetch(connection, OVERDUE_SQL, {"older_than": older_than})), None)

@@ -202,6 +202,55 @@ def test_a_locked_row_postpones_only_its_own_recovery_and_its_owner_gets_time_to
     assert Job.objects.renew([claim]) == {locked}
 
 
+@pytest.mark.parametrize(("is_suspended", "status"), [(False, "running"), (True, "pending")])
+def test_a_worker_recovers_its_own_expired_lease_only_if_the_child_is_suspended(
+    dead_workers, heartbeat, is_suspended, status
+):
+    job_id = enqueue()
+    child = FakeChild(claims=[claim_one("own").claim], owner="own")
+    child.is_stopped = lambda: is_suspended
+    heartbeat._children = lambda: [child]
+    expire_lease(job_id)
+
+    dead_workers.recover()
+
+    assert row(job_id, "status") == (status,)
+
+
+@pytest.mark.parametrize(("jump", "waits"), [(0, False), (5, False), (-7_200, False), (90, True), (7_200, True)])
+def test_recovery_waits_for_other_workers_only_after_the_clock_jumps_forward(clock, monkeypatch, jump, waits):
+    live, dead = enqueue_jobs(2)
+    claim, _ = claim_one().claim, claim_one()
+    monkeypatch.setattr(leases, "read_clock", lambda connection: clock.now)
+    with stepped_maintenance() as idle:
+        idle.run_for(1)
+        monkeypatch.setattr(leases, "read_clock", lambda connection: clock.now + jump)
+        expire(live, max(jump, 1)), expire(dead, max(jump, 1))
+        idle.routine("recovery").next_at = 0.0
+
+        idle.run_for(worker_config().renewal_interval if waits else recovery.CONFIRM_SECONDS + 1)
+        assert Job.objects.renew([claim]) == ({live} if waits else set())
+        idle.run_for(recovery.CONFIRM_SECONDS + 1)
+
+    assert row(dead, "status") == ("pending",)
+
+
+def test_a_slow_response_is_not_mistaken_for_a_jump_of_the_clock(clock, dead_workers, monkeypatch, caplog):
+    delays = [(0, 60), (60, 0), (0, 0)]
+
+    def read_slowly(connection):
+        before, after = delays.pop(0)
+        clock.now += before + after
+        return clock.now - after
+
+    monkeypatch.setattr(leases, "read_clock", read_slowly)
+
+    while delays:
+        dead_workers.recover()
+
+    assert "jumped" not in caplog.text
+
+
 # ---- Dead children
 
 
