@@ -13,6 +13,8 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import Any
 
+from .serialization import dump_jsonb
+
 # Upper bounds of the buckets that Prometheus and the SQL view expose, in seconds. Earlier releases count in these.
 BUCKET_BOUNDS = (0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0, 30.0, 60.0, 300.0, 900.0, 3600.0, 14400.0, float("inf"))
 
@@ -188,7 +190,7 @@ class TaskCounters:
             for _, counts in entries[MAX_TASKS:]:
                 others.add(counts)
             entries[MAX_TASKS:] = [((OTHERS, OTHERS), others)]
-        return json.dumps([_as_row(key, counts) for key, counts in entries], separators=(",", ":"))
+        return dump_jsonb([_as_row(key, counts) for key, counts in entries])
 
     def add_json(self, text: str) -> None:
         """Add counters that were serialized with `to_json`."""
@@ -217,7 +219,7 @@ class RunningTotals:
 
     def to_json(self) -> str:
         keys = [*self._seen_at, *self.counts.keys() - self._seen_at.keys()]
-        return json.dumps([{**_as_row(key, self.counts[key]), "seen_at": self._seen_at.get(key, 0)} for key in keys])
+        return dump_jsonb([{**_as_row(key, self.counts[key]), "seen_at": self._seen_at.get(key, 0)} for key in keys])
 
     def _add(self, row: Row, at: float) -> None:
         key = row["queue_name"], row["task_path"]

@@ -1,10 +1,21 @@
 """The schedules that each worker's code declares. The worker's children write them, and its scheduler reads them."""
 
-import json
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from .base import Connection, change, fetch
+from django_pgqueue.core.serialization import dump_jsonb
+
+from .base import Connection, change, fetch, text_for
 from .workers import IS_ALIVE
+
+# The entry of a declaration that names the schedules which the database can't store. No schedule can have this name,
+# and earlier releases skip it.
+REFUSED = ""
+
+# Fails for a character that the database's encoding lacks, or a value that is too long for its column.
+CHECK_STORABLE_SQL = """
+SELECT count(*) FROM jsonb_populate_recordset(NULL::django_pgqueue_schedule, %(rows)s::jsonb)
+"""
 
 # `stale` deletes the rows of killed workers, whose names disappear from the worker table after a day.
 DECLARE_SQL = """
@@ -31,7 +42,8 @@ DELETE FROM django_pgqueue_declaration WHERE worker = %(worker)s
 # Most workers run the same code, so each distinct declaration is expanded once.
 DECLARED_SQL = f"""
 SELECT is_own, is_complete, COALESCE(definition.key, ''), definition.value ->> 'fingerprint',
-       ARRAY(SELECT jsonb_array_elements_text(definition.value -> 'former_names'))
+       ARRAY(SELECT jsonb_array_elements_text(definition.value -> 'former_names')),
+       ARRAY(SELECT jsonb_array_elements_text(definition.value -> 'refused'))
   FROM (
         SELECT DISTINCT worker = %(worker)s AS is_own, is_complete, definitions
           FROM django_pgqueue_declaration
@@ -52,12 +64,20 @@ class Declarations(NamedTuple):
     The schedule names and fingerprints that live workers declare. *own* is this worker's part, initially ``None``.
 
     *is_complete* is false if this worker could not import a module with schedules. *renames* has (former, new) names.
+    *refused* has the quoted names of this worker's schedules that the database can't store.
     """
 
     all: set[tuple[str, str]]
     own: dict[str, str] | None
     is_complete: bool
     renames: set[tuple[str, str]]
+    refused: Sequence[str] = ()
+
+
+def check_storable(connection: Connection, definitions: dict[str, dict[str, Any]]) -> None:
+    """Raise ``DataError`` unless the database can store all of *definitions*."""
+    rows = [{**definition, "name": name} for name, definition in definitions.items()]
+    fetch(connection, CHECK_STORABLE_SQL, {"rows": dump_jsonb(rows)})
 
 
 def declare(
@@ -67,11 +87,20 @@ def declare(
     *,
     is_complete: bool,
     replace: bool = True,
+    refused: Sequence[str] = (),
 ) -> None:
-    """Store the schedules in the code of *worker*, by name. Without *replace*, an existing declaration is kept."""
+    """
+    Store the schedules in the code of *worker*, by name. Without *replace*, an existing declaration is kept.
+
+    *refused* names the schedules that were left out because `check_storable` failed.
+    """
+    if refused:
+        storable = text_for(connection)
+        names = [repr(name) if storable(name) == name else ascii(name) for name in refused]
+        definitions = {**definitions, REFUSED: {"refused": names}}
     parameters = {
         "worker": worker,
-        "definitions": json.dumps(definitions),
+        "definitions": dump_jsonb(definitions),
         "is_complete": is_complete,
         "replace": replace,
     }
@@ -88,10 +117,11 @@ def read_declarations(connection: Connection, backend: str, worker: str) -> Decl
     rows = fetch(connection, DECLARED_SQL, {"backend": backend, "worker": worker})
     own = [row for row in rows if row[0]]
     return Declarations(
-        all={(name, fingerprint) for _, _, name, fingerprint, _ in rows if name},
-        own={name: fingerprint for _, _, name, fingerprint, _ in own if name} if own else None,
+        all={(name, fingerprint) for _, _, name, fingerprint, *_ in rows if name},
+        own={name: fingerprint for _, _, name, fingerprint, *_ in own if name} if own else None,
         is_complete=all(is_complete for _, is_complete, *_ in own),
-        renames={(former, name) for _, _, name, _, former_names in rows for former in former_names},
+        renames={(former, name) for _, _, name, _, former_names, _ in rows for former in former_names},
+        refused=[name for *_, names in own for name in names],
     )
 
 

@@ -13,6 +13,7 @@ import json
 from typing import Any, NamedTuple
 
 from django_pgqueue.core.outcomes import Claim
+from django_pgqueue.core.serialization import dump_jsonb
 
 from .base import Connection, change, fetch, text_for
 from .controls import actions
@@ -273,7 +274,7 @@ def answer_happened(connection: Connection, key: str, token: str, result: Any) -
 
     Return ``False`` if the effect has changed since the operator loaded it.
     """
-    text = None if result is None else json.dumps(result)
+    text = None if result is None else dump_jsonb(result)
     return _write_and_unhold(connection, ANSWER_HAPPENED_SQL, {"key": key, "token": token, "result": text})
 
 

@@ -1,12 +1,12 @@
 """Change a running job, or its progress, on behalf of its task. Every write is fenced."""
 
-import json
 from collections.abc import Mapping
 from typing import Any
 
 from django_pgqueue.core.errors import storable_text
 from django_pgqueue.core.job_result import Progress
 from django_pgqueue.core.outcomes import Claim
+from django_pgqueue.core.serialization import dump_jsonb
 
 from .base import Connection, change, fetch, text_for
 from .fence import FENCE, FENCE_OF_ONE, fences
@@ -51,7 +51,7 @@ RETURNING id
 def start_statement(claim: Claim, metadata: Mapping[str, Any], is_last: bool, unless: str) -> tuple[str, dict]:
     """Return the statement for `sources.mark_started` and its parameters. It returns a row if it changes the job."""
     sql = _START_SQL.format(last=", max_attempts = attempts, max_refunds = 0" if is_last else "", unless=unless)
-    return sql, {"metadata": json.dumps(metadata), "id": claim.job_id, "fence": fences([claim])[0]}
+    return sql, {"metadata": dump_jsonb(metadata), "id": claim.job_id, "fence": fences([claim])[0]}
 
 
 def is_held(connection: Connection, claim: Claim) -> bool:
@@ -112,4 +112,4 @@ def _progress_parameters(connection: Connection, values: Mapping[Claim, Progress
         f"{claim.job_id}:{claim.version}": {"done": done, "total": total, "message": storable(storable_text(message))}
         for claim, (done, total, message) in values.items()
     }
-    return {"ids": [claim.job_id for claim in values], "fences": fences(values), "values": json.dumps(documents)}
+    return {"ids": [claim.job_id for claim in values], "fences": fences(values), "values": dump_jsonb(documents)}

@@ -8,19 +8,22 @@ whose snapshot includes everything committed before the lock.
 All timestamps come from the database clock.
 """
 
-import json
 from collections.abc import Iterable, Sequence
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from typing import Any, NamedTuple
 
 from django_pgqueue.core.conf import Notify
 from django_pgqueue.core.keys import NO_KEYS
 from django_pgqueue.core.scheduled_calls import JOB_OPTIONS
+from django_pgqueue.core.serialization import dump_jsonb
+from django_pgqueue.schedules import Timing
 
 from .base import Connection, change, fetch
 from .job_columns import ON_KEY_CONFLICT_SQL, REQUIRED, new_row
 from .notifications import NOTIFY, notify_queues_sql
-from .workers import IS_ALIVE
+from .workers import CLOCK_TOLERANCE_SECONDS, IS_ALIVE
+
+CLOCK_TOLERANCE = timedelta(seconds=CLOCK_TOLERANCE_SECONDS)
 
 # Runs once per second, so it must be cheap. The first column changes whenever a schedule needs reconciling. The second
 # changes when a worker starts, stops or changes its declaration.
@@ -58,10 +61,16 @@ LATERAL (
 STATES_SQL = f"""
 SELECT schedule.id, name, fingerprint, is_enabled AND retired_at IS NULL, retired_at IS NOT NULL, changed_at,
        expression, every_seconds, time_zone, planned_for, next_at, GREATEST(last_at, skipped_at),
-       CASE WHEN fingerprint = 'renamed' THEN task_path END
+       CASE WHEN fingerprint = 'renamed' THEN task_path END, clock_timestamp()
   FROM django_pgqueue_schedule AS schedule
   LEFT JOIN {_PROGRESS_SQL} ON true
  WHERE backend = %(backend)s
+"""
+
+AHEAD_OF_CLOCK_SQL = f"""{STATES_SQL}
+   AND GREATEST(planned_for, last_at, skipped_at) > clock_timestamp()
+   AND (%(queues)s::text[] IS NULL OR queue_name = ANY(%(queues)s::text[]))
+ ORDER BY name
 """
 
 # Only one worker at a time may change which definitions are active.
@@ -279,6 +288,23 @@ class ScheduleState(NamedTuple):
     next_at: datetime | None
     last_at: datetime | None
     successor: str | None  # the new name, if the schedule was retired by a rename
+    now: datetime
+
+    @property
+    def seconds_ahead(self) -> float:
+        """How far in the future its last change or tick is. That is positive only if the clock was set back."""
+        return (max(self.changed_at, self.last_at or self.changed_at) - self.now).total_seconds()
+
+    @property
+    def waits_for_clock(self) -> bool:
+        """Whether the schedule omits ticks because the clock was set back. A rare one usually doesn't."""
+        if self.next_at is None or self.planned_for != self.changed_at or self.seconds_ahead <= CLOCK_TOLERANCE_SECONDS:
+            return False
+        try:
+            expected = Timing(self.expression, self.every_seconds, self.time_zone).next(self.now)
+        except ValueError:  # This is reported as a problem of its own.
+            return False
+        return expected < self.next_at and expected != self.last_at
 
 
 class Adopted(NamedTuple):
@@ -350,6 +376,13 @@ def states(connection: Connection, backend: str) -> list[ScheduleState]:
     return [ScheduleState(*map(_in_utc, row)) for row in fetch(connection, STATES_SQL, {"backend": backend})]
 
 
+def waiting_for_clock(connection: Connection, backend: str, queues: Sequence[str] = ()) -> list[ScheduleState]:
+    """Return the schedules of *backend* that omit ticks because the clock was set back. *queues* limit the search."""
+    rows = fetch(connection, AHEAD_OF_CLOCK_SQL, {"backend": backend, "queues": [*queues] or None})
+    ahead = (ScheduleState(*map(_in_utc, row)) for row in rows)
+    return [each for each in ahead if each.waits_for_clock]
+
+
 def try_lock(connection: Connection) -> bool:
     """Try to lock the set of active definitions for this transaction, and return whether that succeeded."""
     return fetch(connection, TRY_LOCK_SQL, {})[0][0]
@@ -364,13 +397,13 @@ def adopt(
     connection: Connection, backend: str, worker: str, names: Sequence[str], predecessors: dict[str, str]
 ) -> list[Adopted]:
     """Activate the definitions that *worker* declares under *names*. *predecessors* maps new names to former ones."""
-    parameters = {"backend": backend, "worker": worker, "names": list(names), "predecessors": json.dumps(predecessors)}
+    parameters = {"backend": backend, "worker": worker, "names": list(names), "predecessors": dump_jsonb(predecessors)}
     return [Adopted(*map(_in_utc, row)) for row in fetch(connection, ADOPT_SQL, parameters)]
 
 
 def retire(connection: Connection, ids: Sequence[int], successors: dict[str, str]) -> None:
     """Retire the schedules *ids*, which no worker declares any more. *successors* maps former names to new ones."""
-    change(connection, RETIRE_SQL, {"ids": list(ids), "successors": json.dumps(successors)})
+    change(connection, RETIRE_SQL, {"ids": list(ids), "successors": dump_jsonb(successors)})
 
 
 def plan(connection: Connection, plans: Sequence[Plan]) -> None:
@@ -416,4 +449,7 @@ def _in_utc(value: Any) -> Any:
 
 
 def _documents(rows: Sequence[Any]) -> str:
-    return json.dumps([row._asdict() for row in rows], default=datetime.isoformat)
+    def plain(value: Any) -> Any:
+        return value.isoformat() if isinstance(value, datetime) else value
+
+    return dump_jsonb([{name: plain(value) for name, value in row._asdict().items()} for row in rows])

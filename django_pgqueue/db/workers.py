@@ -1,11 +1,11 @@
 """The statements with which a worker maintains its own row, and the conditions by which others read it."""
 
-import json
 from collections.abc import Mapping
 from datetime import datetime
 from typing import NamedTuple
 
 from django_pgqueue.core.errors import storable_text
+from django_pgqueue.core.serialization import dump_jsonb
 
 from .base import Connection, change, fetch, text_for
 from .controls import paused_tasks
@@ -15,10 +15,14 @@ from .expiry import ANY_EXPIRING
 REPORT_SECONDS = 10.0  # the longest time between a worker's reports
 SILENT_AFTER_SECONDS = 30.0  # a worker that hasn't reported for this long counts as dead
 MAX_WAIT_SECONDS = 300.0  # work that is later than this, beyond any interval between runs, is a problem
+CLOCK_TOLERANCE_SECONDS = 300.0  # a past event that is dated further ahead shows that the clock was set back
 RELEASE = 12  # counts the releases, from 1 for 0.1.0
 
 # Expressions on a row of django_pgqueue_worker. The first three releases don't store their number.
-IS_ALIVE = f"stopped_at IS NULL AND seen_at > clock_timestamp() - interval '{SILENT_AFTER_SECONDS:g} s'"
+# A heartbeat in the future dates from before the clock was set back. A live worker soon replaces it.
+IS_ALIVE = f"""stopped_at IS NULL
+   AND seen_at > clock_timestamp() - interval '{SILENT_AFTER_SECONDS:g} s'
+   AND seen_at < clock_timestamp() + interval '{CLOCK_TOLERANCE_SECONDS:g} s'"""
 RELEASE_OF = "COALESCE(release, CASE WHEN is_claiming IS NOT NULL THEN 3 WHEN backend IS NOT NULL THEN 2 ELSE 1 END)"
 
 # Some work is left to the newest worker, which has the newest code. Releases before the third don't do any of it.
@@ -130,7 +134,7 @@ def report_worker(connection: Connection, report: WorkerReport) -> None:
     storable = text_for(connection)
     failing = {name: storable(storable_text(error)) for name, error in (report.failing_routines or {}).items()}
     fetch(
-        connection, REPORT_WORKER_SQL, report._asdict() | {"failing_routines": json.dumps(failing) if failing else None}
+        connection, REPORT_WORKER_SQL, report._asdict() | {"failing_routines": dump_jsonb(failing) if failing else None}
     )
 
 
@@ -141,7 +145,7 @@ def report_refused(connection: Connection, name: str, reasons: Mapping[int, str]
     The row keeps up to *limit* jobs; new ones displace old ones.
     """
     storable = text_for(connection)
-    texts = json.dumps({job_id: storable(reason) for job_id, reason in reasons.items()})
+    texts = dump_jsonb({job_id: storable(reason) for job_id, reason in reasons.items()})
     parameters = {"name": name, "ids": list(reasons), "reasons": texts, "limit": limit}
     change(connection, REPORT_REFUSED_SQL, parameters)
 

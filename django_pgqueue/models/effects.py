@@ -20,6 +20,7 @@ from django_pgqueue.functions import ClockTimestamp
 
 from . import calls
 from .databases import QueueQuerySet, database_of
+from .fields import JSONField
 from .jobs import Job
 
 
@@ -56,9 +57,9 @@ class Effect(models.Model):
     # No foreign key, because the effect outlives its job.
     job_id = models.BigIntegerField(_("job"), null=True, blank=True)
     claim_version = models.BigIntegerField(_("claim version"), null=True, blank=True)
-    result = models.JSONField(_("result"), null=True, blank=True)
+    result = JSONField(_("result"), null=True, blank=True)
     error = models.TextField(_("error"), blank=True)
-    held_jobs = models.JSONField(_("held jobs"), default=list)  # ids of the jobs that wait for an operator
+    held_jobs = JSONField(_("held jobs"), default=list)  # ids of the jobs that wait for an operator
     began_at = models.DateTimeField(_("started at"), db_default=ClockTimestamp())
     ended_at = models.DateTimeField(_("ended at"), null=True, blank=True)
 

@@ -13,6 +13,7 @@ from django_pgqueue.core.limits import LAST_RANK
 from django_pgqueue.functions import ClockTimestamp, RandomUUID
 
 from .databases import QueueQuerySet
+from .fields import JSONField
 
 
 class LaneCall(models.Model):
@@ -34,7 +35,7 @@ class LaneCall(models.Model):
     job_id = models.BigIntegerField(_("job"), db_default=0)
     max_running = models.SmallIntegerField(_("max running"), null=True, blank=True)
     starts_per_second = models.FloatField(_("starts per second"), null=True, blank=True)
-    override = models.JSONField(_("override"), null=True, blank=True)
+    override = JSONField(_("override"), null=True, blank=True)
 
     objects = QueueQuerySet.as_manager()
 
@@ -117,7 +118,7 @@ class DeferredCall(models.Model):
     job_id = models.BigIntegerField(_("job"))  # reserved for the job that it becomes
     task_path = models.CharField(_("task"), max_length=MAX_TASK_PATH_LENGTH)
     job_key = models.CharField(_("job key"), max_length=MAX_JOB_KEY_LENGTH)
-    columns = models.JSONField(_("columns of the job"))
+    columns = JSONField(_("columns of the job"))
     max_delay = models.FloatField(_("max delay in seconds"), null=True, blank=True)
     created_at = models.DateTimeField(_("created at"), db_default=ClockTimestamp())
 

@@ -70,7 +70,7 @@ class JobManager(_JobManagerBase[M]):
                 except Exception as error:
                     Job.objects.settle([Failed(job.claim, ErrorRecord.of(error))])
                 else:
-                    Job.objects.settle([Succeeded(job.claim, json.dumps(result))])
+                    Job.objects.settle([Succeeded(job.claim, json.dumps(result, ensure_ascii=False))])
 
         The jobs are selected with ``FOR NO KEY UPDATE SKIP LOCKED``, so concurrent claims neither wait for each other
         nor return the same job; the statement is in `db.claim`. Each job becomes running, with a lease of

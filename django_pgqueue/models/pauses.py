@@ -19,6 +19,7 @@ from django_pgqueue.db.controls.paused_tasks import current_path
 from django_pgqueue.functions import ClockTimestamp
 
 from .databases import QueueQuerySet
+from .fields import JSONField
 from .jobs import Job
 from .statuses import stored_statuses
 from .task_paths import paths_called, resolve_task_name, task_hint, task_paths
@@ -40,7 +41,7 @@ class Pause(models.Model):
     paused_at = models.DateTimeField(_("paused at"), db_default=ClockTimestamp())
     until = models.DateTimeField(_("until"), null=True, blank=True)
     # The names of the workers that have acknowledged the pause. Workers of earlier releases never do.
-    heeded_by = models.JSONField(_("acknowledged by"), default=list)
+    heeded_by = JSONField(_("acknowledged by"), default=list)
     # NULL unless the pause is an outage; see `db.controls.paused_queues`.
     probe_at = models.DateTimeField(_("next probe at"), null=True, blank=True)
 
@@ -69,7 +70,7 @@ class TaskPause(models.Model):
     note = models.TextField(_("note"), blank=True)
     paused_at = models.DateTimeField(_("paused at"), db_default=ClockTimestamp())
     until = models.DateTimeField(_("until"), null=True, blank=True)
-    acknowledged_by = models.JSONField(_("acknowledged by"), default=list)  # the names of workers
+    acknowledged_by = JSONField(_("acknowledged by"), default=list)  # the names of workers
 
     objects = QueueQuerySet.as_manager()
 

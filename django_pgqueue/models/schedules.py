@@ -5,7 +5,6 @@ Operators and deployments write the definition, and workers write the progress. 
 admin form saves the values that it was opened with, and would overwrite the time of the next run with a stale one.
 """
 
-import json
 import logging
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime, tzinfo
@@ -25,6 +24,7 @@ from django_pgqueue.core.conf import MAX_QUEUE_NAME_LENGTH, MAX_TASK_PATH_LENGTH
 from django_pgqueue.core.keys import Keys
 from django_pgqueue.core.parsing import Duration, parse_boolean, parse_choice
 from django_pgqueue.core.scheduled_calls import MAX_ARGUMENT_LENGTH
+from django_pgqueue.core.serialization import dump_jsonb
 from django_pgqueue.db.base import fetch
 from django_pgqueue.db.enqueue import Inserted, insert_job
 from django_pgqueue.db.job_columns import NewJob
@@ -33,6 +33,7 @@ from django_pgqueue.schedules import MAX_EXPRESSION_LENGTH, Missed, Skipped, Tim
 
 from . import calls
 from .databases import QueueQuerySet, database_of
+from .fields import JSONField
 
 logger = logging.getLogger("django_pgqueue")
 
@@ -57,8 +58,8 @@ class Schedule(models.Model):
     task_path = models.CharField(
         _("task"), max_length=MAX_TASK_PATH_LENGTH, help_text=_("The dotted path of the task function.")
     )
-    args = models.JSONField(_("positional arguments"), default=list, blank=True)
-    kwargs = models.JSONField(_("keyword arguments"), default=dict, blank=True)
+    args = JSONField(_("positional arguments"), default=list, blank=True)
+    kwargs = JSONField(_("keyword arguments"), default=dict, blank=True)
     queue_name = models.CharField(_("queue"), max_length=MAX_QUEUE_NAME_LENGTH)
     priority = models.SmallIntegerField(_("priority"), default=0, help_text=_("From -100 to 100; higher runs first."))
     max_attempts = models.IntegerField(_("max attempts"), default=5, validators=[MinValueValidator(1)])
@@ -85,7 +86,7 @@ class Schedule(models.Model):
         _("may overlap"), default=False, help_text=_("Whether to enqueue a job while an earlier one is unfinished.")
     )
     # The optional columns of its jobs (see `core.scheduled_calls`); NULL if they have none.
-    keys = models.JSONField(_("keys"), null=True, blank=True, editable=False)
+    keys = JSONField(_("keys"), null=True, blank=True, editable=False)
     is_enabled = models.BooleanField(_("enabled"), default=True)
     changed_at = models.DateTimeField(_("changed at"), db_default=ClockTimestamp(), editable=False)
     # Set when no worker declares the schedule any more.
@@ -252,8 +253,8 @@ class Schedule(models.Model):
             backend=self.backend,
             queue_name=self.queue_name,
             task_path=self.task_path,
-            args=json.dumps(self.args),
-            kwargs=json.dumps({**self.kwargs, **({self.tick_argument: label} if self.tick_argument else {})}),
+            args=dump_jsonb(self.args),
+            kwargs=dump_jsonb({**self.kwargs, **({self.tick_argument: label} if self.tick_argument else {})}),
             priority=self.priority,
             max_attempts=self.max_attempts,
             run_after=None,
@@ -304,7 +305,7 @@ class Declaration(models.Model):
 
     id = models.BigAutoField(_("id"), primary_key=True)
     worker = models.CharField(_("worker"), max_length=255)
-    definitions = models.JSONField(_("definitions"))
+    definitions = JSONField(_("definitions"))
     is_complete = models.BooleanField(_("complete"))
     declared_at = models.DateTimeField(_("declared at"), db_default=ClockTimestamp())
 
@@ -332,7 +333,7 @@ def _backend_aliases() -> list[str]:
 
 
 def _json_or_none(value: Any) -> str | None:
-    return None if value is None else json.dumps(value)
+    return None if value is None else dump_jsonb(value)
 
 
 def _make_aware(value: datetime) -> datetime:

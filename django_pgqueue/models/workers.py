@@ -12,16 +12,18 @@ from django.utils.translation import gettext_lazy as _
 from django_pgqueue.compat import alters_data
 from django_pgqueue.db.base import is_lock_conflict, sqlstate_of
 from django_pgqueue.db.batches import bounded_waits
-from django_pgqueue.db.workers import MAX_WAIT_SECONDS, SILENT_AFTER_SECONDS
+from django_pgqueue.db.workers import CLOCK_TOLERANCE_SECONDS, MAX_WAIT_SECONDS, SILENT_AFTER_SECONDS
 from django_pgqueue.exceptions import DrainNotSupported, WorkerBusy
 from django_pgqueue.functions import ClockTimestamp
 
 from .databases import QueueQuerySet, database_of, jobs_database
+from .fields import JSONField
 from .querysets import EachBatch
 
 WorkerState = Literal["active", "draining", "drained", "unresponsive", "between_runs"]
 
 _SILENCE = ClockTimestamp() - models.F("seen_at")
+_MIN_SILENCE = timedelta(seconds=-CLOCK_TOLERANCE_SECONDS)  # see `db.workers.IS_ALIVE`
 _MAX_SILENCE = timedelta(seconds=SILENT_AFTER_SECONDS)
 
 
@@ -54,13 +56,13 @@ class WorkerQuerySet(QueueQuerySet["Worker"]):
 
     def alive(self) -> Self:
         """Return the workers that have sent a heartbeat recently. A killed worker leaves its row for a day."""
-        return self.alias(silence=_SILENCE).filter(silence__lte=_MAX_SILENCE, stopped_at=None)
+        return self.alias(silence=_SILENCE).filter(silence__range=(_MIN_SILENCE, _MAX_SILENCE), stopped_at=None)
 
     def expected(self) -> Self:
         """Return the workers that are `alive`, and those that are started at an interval and aren't overdue."""
         allowed = (models.F("run_interval") + MAX_WAIT_SECONDS) * timedelta(seconds=1)
         return self.alive() | self.alias(silence=_SILENCE).filter(
-            silence__lte=models.ExpressionWrapper(allowed, models.DurationField())
+            silence__gte=_MIN_SILENCE, silence__lte=models.ExpressionWrapper(allowed, models.DurationField())
         )
 
     def with_silence(self) -> Self:
@@ -120,7 +122,7 @@ class Worker(models.Model):
     # NULL for workers of earlier releases, which did not report it.
     backend = models.CharField(_("backend"), max_length=128, null=True, blank=True)
     queues = models.TextField(_("queues"))
-    serves = models.JSONField(_("served queues"), null=True, blank=True)
+    serves = JSONField(_("served queues"), null=True, blank=True)
     concurrency = models.IntegerField(
         _("concurrency"), help_text=_("How many jobs the worker can run at the same time.")
     )
@@ -135,9 +137,9 @@ class Worker(models.Model):
         help_text=_("When the worker's slowest control loop last completed its database work."),
     )
     # Maps the id of each job that the database refuses to write to the reason, or NULL. See `worker.quarantine`.
-    refused = models.JSONField(_("refused jobs"), null=True, blank=True)
+    refused = JSONField(_("refused jobs"), null=True, blank=True)
     # The reply to a stack request, until the requester has read it. See `db.monitoring.stacks`.
-    stack = models.JSONField(_("stack"), null=True, blank=True)
+    stack = JSONField(_("stack"), null=True, blank=True)
     # Set and cleared by operators. See `worker.maintenance.pause_watcher`.
     drained_at = models.DateTimeField(_("drained at"), null=True, blank=True)
     # False once the worker has obeyed a drain. NULL for earlier releases, which ignore it.
@@ -145,7 +147,7 @@ class Worker(models.Model):
     # See `db.workers.RELEASE`. NULL for 0.3.0 and earlier.
     release = models.SmallIntegerField(_("release"), null=True, blank=True)
     # The error of each maintenance routine that keeps failing, by name, or NULL. See `worker.maintenance.routines`.
-    failing_routines = models.JSONField(_("failing routines"), null=True, blank=True)
+    failing_routines = JSONField(_("failing routines"), null=True, blank=True)
     # Set by ``runworker --burst --interval``. Such a worker keeps its row when it exits, until the next run starts.
     run_interval = models.FloatField(_("seconds between runs"), null=True, blank=True)
     stopped_at = models.DateTimeField(_("stopped at"), null=True, blank=True)
@@ -170,7 +172,7 @@ class Worker(models.Model):
     def is_alive(self) -> bool:
         """Whether the last heartbeat is recent. Only ``with_silence()`` measures that by the database's clock."""
         silence = self.silence if hasattr(self, "silence") else timezone.now() - self.seen_at
-        return self.stopped_at is None and silence <= _MAX_SILENCE
+        return self.stopped_at is None and _MIN_SILENCE <= silence <= _MAX_SILENCE
 
     def state(self, *, has_jobs: bool) -> WorkerState:
         if self.stopped_at is not None:

@@ -37,6 +37,7 @@ from django_pgqueue.db.controls.paused_queues import QueuePause, pauses
 from django_pgqueue.db.monitoring import health
 from django_pgqueue.db.monitoring.health import ReportedWorker
 from django_pgqueue.db.monitoring.locks import table_lockers
+from django_pgqueue.problems.clock import future_times
 from django_pgqueue.problems.detection import queue_problems
 from django_pgqueue.problems.facts import NO_JOBS, JobFacts
 from django_pgqueue.problems.jobs import failing_schedule
@@ -53,8 +54,17 @@ from django_pgqueue.problems.workers import loop_ages
 FAILING_KINDS = {
     "workers": {"no_worker", "unserved_queue"},
     "loops": {"stuck_loop"},
-    "jobs": {"outage", "refused_job", "busy_worker", "blocked_worker", "standing_lane", "late_queue", "unknown_task"},
-    "maintenance": {"failing_routine", "overdue_recovery", "overdue_expiry", "failing_schedule"},
+    "jobs": {
+        "outage",
+        "refused_job",
+        "busy_worker",
+        "blocked_worker",
+        "standing_lane",
+        "late_queue",
+        "unknown_task",
+        "future_time",
+    },
+    "maintenance": {"failing_routine", "overdue_recovery", "overdue_expiry", "failing_schedule", "future_time"},
 }
 STATEMENT_SECONDS = 3.0
 DEADLINE_SECONDS = 15.0  # for all checks; statement timeouts do not help if packets are dropped
@@ -81,6 +91,7 @@ class _Facts(NamedTuple):
     schedules: list[health.FailingSchedule] = []
     task_pauses: list[paused_tasks.PausedTask] = []
     overrides: list[Problem] = []
+    future_times: list[Problem] = []
 
 
 def run_checks(scope: Scope) -> list[Check]:
@@ -112,9 +123,10 @@ def _read(scope: Scope) -> _Facts:
     with closing(Session(scope.database, f"pgqueue health {os.getpid()}", writes=False)) as session:
         try:
             with session.transaction(STATEMENT_SECONDS) as connection:
-                workers = scope.live_workers(health.reported_workers(connection))
+                reported = health.reported_workers(connection)
         except psycopg.Error as error:
             return _Facts(error, locked_by=_locked_by(session, error))
+        workers = scope.live_workers(reported)
         if scope.hostname is not None:
             return _Facts(None, workers)
         active_pauses = _pauses(scope, session)
@@ -136,6 +148,7 @@ def _read(scope: Scope) -> _Facts:
                     schedules=schedules,
                     task_pauses=paused_tasks.pauses(connection),
                     overrides=list(overridden_limits(connection, scope.backend)),
+                    future_times=list(future_times(connection, scope, reported)),
                 )
         except psycopg.Error as error:
             return _Facts(None, workers, active_pauses, error, _locked_by(session, error))
@@ -194,6 +207,7 @@ def _checks(scope: Scope, facts: _Facts) -> Iterator[Check]:
         yield _check("jobs", found, _jobs_message(jobs, facts.dependents) + caveat)
         found = [*failing_routines(facts.workers), *map(overdue_work, facts.maintenance.overdue)]
         found += map(failing_schedule, facts.schedules[:1])
+        found += facts.future_times
         if not (check := _check("maintenance", found, "")).ok:
             yield check
 

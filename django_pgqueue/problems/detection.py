@@ -20,7 +20,7 @@ from django_pgqueue.models.databases import jobs_database
 from django_pgqueue.models.pauses import unacknowledged_workers
 from django_pgqueue.models.schedules import SETUP_REMEDY, with_setup_errors
 
-from . import blocked_jobs, jobs, locks, maintenance, overrides, releases, tasks, workers
+from . import blocked_jobs, clock, jobs, locks, maintenance, overrides, releases, tasks, workers
 from .facts import HUNG_AFTER_SECONDS, JobFacts
 from .problem import Problem, Severity, incomplete_check
 from .scope import Scope, schedule_tolerance, serves
@@ -134,13 +134,14 @@ class _Checks:
     def _check_maintenance(self, scope: Scope, live: list[health.ReportedWorker]) -> None:
         work = maintenance.MaintenanceFacts.read(self._connection, scope, live)
         self._found += maintenance.failing_routines(live)
+        self._found += clock.future_times(self._connection, scope, self._reported)
         self._found += [each for each in map(maintenance.overdue_work, work.overdue) if each not in self._found]
         if work.is_partial:
             self._unchecked.append(gettext("overdue pruning"))
 
     def _check_lost_workers(self) -> None:
         for worker in self._reported:
-            if not (worker.is_alive or worker.has_stopped) and worker.seconds_since_seen < RECENT_SECONDS:
+            if not (worker.is_alive or worker.has_stopped) and worker.was_seen_within(RECENT_SECONDS):
                 self._found.append(workers.lost_worker(worker, health.count_running_of(self._connection, worker)))
         self._found += workers.missed_runs(self._reported)
 
@@ -201,6 +202,8 @@ def queue_problems(scope: Scope, live: list[health.ReportedWorker], facts: JobFa
     yield from jobs.late_queues(scope, live, served, facts.counts)
     if facts.unknown is not None:
         yield tasks.unknown_task(facts.unknown, scope.backend)
+    if facts.future is not None:
+        yield clock.future_job(facts.future)
     yield from blocked_jobs.stalled_groups(facts.stalled, scope.backend)
 
 

@@ -49,6 +49,7 @@ class JobFacts(NamedTuple):
     outages: list[QueuePause]
     blocked: int = 0
     unchecked: Sequence[object] = ()
+    future: health.FutureJob | None = None
 
     @classmethod
     def read(
@@ -96,6 +97,7 @@ class JobFacts(NamedTuple):
             outages=list(outages.values()),
             blocked=sum(each.waiting for each in blocked_ranges),
             unchecked=[subject for subject, is_partial in searches if is_partial],
+            future=health.future_job(connection, ranges),
         )
         return _without_secrets(connection, facts)
 

@@ -66,10 +66,10 @@ class Scope:
         for worker in workers:
             if worker.backend not in (None, self.backend) or self.hostname not in (None, worker.hostname):
                 continue
-            if worker.seconds_since_seen <= self.silent_after and not worker.has_stopped:
+            if worker.was_seen_within(self.silent_after) and not worker.has_stopped:
                 # A host's probe must not fail because of a drain: a restart would end it.
                 live.append(worker if self.hostname is None else worker._replace(is_drained=False))
-            elif worker.run_interval and worker.seconds_since_seen <= worker.run_interval + self.max_wait:
+            elif worker.run_interval and worker.was_seen_within(worker.run_interval + self.max_wait):
                 live.append(worker._replace(has_stopped=True, seconds_since_loop=None))
         return live
 

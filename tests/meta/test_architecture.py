@@ -130,6 +130,13 @@ def test_only_one_module_reads_the_frames_of_other_threads():
     assert reading == {f"{PACKAGE}.worker.slots.frames"}
 
 
+def test_json_for_the_database_is_written_in_one_way():
+    """With its defaults, json.dumps() writes escapes that a database with the encoding SQL_ASCII rejects."""
+    other_ways = re.compile(r"json\.dumps\((?!.*ensure_ascii=False)|= models\.JSONField\(")
+
+    assert [name for name in names_of("db", "models") if other_ways.search(MODULES[name].read_text())] == []
+
+
 def test_select_is_used_only_for_windows():
     """Elsewhere, it raises for descriptors from 1,024 on, which a worker with many children or sockets has."""
     assert [

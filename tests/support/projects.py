@@ -76,12 +76,12 @@ def server_environment() -> dict[str, str]:
 
 
 @contextmanager
-def new_database(suffix: str, template: str = "template1") -> Iterator[tuple[str, dict[str, str]]]:
+def new_database(suffix: str, template: str = "template1", options: str = "") -> Iterator[tuple[str, dict[str, str]]]:
     """Create a database on the test server, as a copy of *template*. Yield its name and `server_environment`."""
     name = f"{connections['default'].settings_dict['NAME']}_{suffix}"
     with second_connection() as connection:
         sql(connection, f'DROP DATABASE IF EXISTS "{name}" WITH (FORCE)')
-        sql(connection, f'CREATE DATABASE "{name}" TEMPLATE "{template}"')
+        sql(connection, f'CREATE DATABASE "{name}" TEMPLATE "{template}" {options}')
         try:
             yield name, server_environment()
         finally:
@@ -89,7 +89,7 @@ def new_database(suffix: str, template: str = "template1") -> Iterator[tuple[str
 
 
 # These commands are skipped, because the environment and the database already exist.
-SKIPPED_COMMANDS = ("docker ", "export ", "python3 -m venv ", ". ", "pip ")
+SKIPPED_COMMANDS = ("docker ", "export ", "python3 -m venv ", ". ", "pip ", "cd ")
 # Feeds code line by line, as when it is pasted into `manage.py shell`.
 PASTE = """
 import code, sys
@@ -108,11 +108,12 @@ def follow_quickstart(directory: Path, programs: Path = Path(sys.executable).par
         settings = {"DJANGO_SETTINGS_MODULE": "mysite.settings"}
         project = Project(directory, {**server, **settings, **environment}, programs)
         for block in blocks(ROOT / "docs" / "tutorial.md", "sh", "python"):
-            _follow(block, project, name)
+            follow(block, project, name)
         return project
 
 
-def _follow(block: Block, project: Project, database: str) -> None:
+def follow(block: Block, project: Project, database: str) -> None:
+    """Do what a reader does with *block*: run its commands, paste it into a shell, or write it to its file."""
     if block.language == "sh":
         for command in block.text.splitlines():
             if not command.startswith(SKIPPED_COMMANDS):

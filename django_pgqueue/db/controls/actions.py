@@ -10,7 +10,6 @@ Canceling a running job invalidates its claim, so the task's outcome is never re
 to interrupt the task.
 """
 
-import json
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
@@ -22,6 +21,7 @@ from django_pgqueue.core.errors import get_class_path, truncate
 from django_pgqueue.core.history import MAX_HISTORY_ENTRIES, MAX_OPERATOR_CHARS
 from django_pgqueue.core.keys import REPLACING
 from django_pgqueue.core.parsing import parse_boolean
+from django_pgqueue.core.serialization import dump_jsonb
 from django_pgqueue.core.states import LIVE, WAITING, Status
 from django_pgqueue.core.task_options import options_of
 from django_pgqueue.db.attempts import RECORD_SQL, Record, record_parameters
@@ -427,7 +427,7 @@ def requeue(
     """
     times = {job_id: due_times.get(job_id) for job_id in ids} if due_times else {}
     scheduled_ids = scheduled(connection, ids) if keep_time else []
-    return apply(connection, REQUEUE_SQL, ids, by, due_times=json.dumps(times), scheduled_ids=scheduled_ids)
+    return apply(connection, REQUEUE_SQL, ids, by, due_times=dump_jsonb(times), scheduled_ids=scheduled_ids)
 
 
 def scheduled(connection: Connection, ids: Sequence[int]) -> list[int]:
@@ -437,7 +437,7 @@ def scheduled(connection: Connection, ids: Sequence[int]) -> list[int]:
 
 def run_again(connection: Connection, ids: Sequence[int], by: str = "") -> ChangedJobs:
     """Enqueue a copy of each done job among *ids*, in the same order, unless a live job has its key."""
-    copies = json.dumps(dict(zip(sorted(ids), take_ids(connection, len(ids)), strict=True)))
+    copies = dump_jsonb(dict(zip(sorted(ids), take_ids(connection, len(ids)), strict=True)))
     copied = apply(connection, RUN_AGAIN_SQL, ids, by, copies=copies)
     if dependents := [job_id for job_id, has_dependencies in copied.items() if has_dependencies]:
         change(connection, LOCK_DEPENDENCIES_SQL, {"ids": dependents})

@@ -1,6 +1,5 @@
 """Edit the arguments of jobs. Failed and cancelled ones are requeued at once. See `actions` for the locking."""
 
-import json
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -10,6 +9,7 @@ from django_pgqueue import registry
 from django_pgqueue.core import serialization
 from django_pgqueue.core.edits import Call, Edit, edited_keys
 from django_pgqueue.core.keys import REPLACING, Group, Keys
+from django_pgqueue.core.serialization import dump_jsonb
 from django_pgqueue.core.states import WAITING, Status
 from django_pgqueue.core.task_options import options_of
 from django_pgqueue.db.base import Connection, fetch
@@ -132,7 +132,7 @@ class Editor:
                 values[job.id] = job._asdict() | job.keys.columns
         scheduled_ids = actions.scheduled(connection, ids) if self.keep_time else []
         return actions.apply(
-            connection, EDIT_SQL, list(values), by, jobs=json.dumps(values), scheduled_ids=scheduled_ids
+            connection, EDIT_SQL, list(values), by, jobs=dump_jsonb(values), scheduled_ids=scheduled_ids
         )
 
     def _explain(self, connection: Connection, ids: Sequence[int]) -> tuple[int, int]:
@@ -175,7 +175,7 @@ class WaitingEditor(Editor):
 
     def _change(self, connection: Connection, ids: Sequence[int], by: str = "") -> actions.ChangedJobs:
         values = {job.id: job._asdict() for job in self.preview(connection, ids, LOCK_SQL)}
-        return actions.apply(connection, EDIT_WAITING_SQL, list(values), by, jobs=json.dumps(values))
+        return actions.apply(connection, EDIT_WAITING_SQL, list(values), by, jobs=dump_jsonb(values))
 
     def _explain(self, connection: Connection, ids: Sequence[int]) -> tuple[int, int]:
         return len(self.preview(connection, ids)), 0

@@ -29,6 +29,7 @@ from contextlib import nullcontext
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
+from django_pgqueue.core.serialization import dump_jsonb
 from django_pgqueue.db.base import Connection, change, fetch
 from django_pgqueue.db.batches import savepoint, write_isolating_errors
 
@@ -389,7 +390,7 @@ class _Batch:
                 job_id: {"lane": job.group, "after": job.after, "watching": job.watching, "failed": job.failed}
                 for job_id, job in self._to_save.items()
             }
-            change(connection, SAVE_SQL, {"ids": list(waits), "waits": json.dumps(waits)})
+            change(connection, SAVE_SQL, {"ids": list(waits), "waits": dump_jsonb(waits)})
         if self._to_cancel:
             change(connection, CANCEL_SQL, {"ids": list(self._to_cancel)})
         if ids := sorted(self._to_release - self._to_cancel):

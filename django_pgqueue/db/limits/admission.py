@@ -19,12 +19,12 @@ Enqueuing takes no lock, so a transaction that stays open after an enqueue doesn
 Workers of earlier releases take the same checks and locks, and count the same rows.
 """
 
-import json
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from django_pgqueue.core.limits import FIRST_RANK, LAST_RANK, OVERRIDE_RANK, Decision, decide
+from django_pgqueue.core.serialization import dump_jsonb
 from django_pgqueue.db import deferred_calls
 from django_pgqueue.db.base import Connection, change, defer, fetch
 from django_pgqueue.db.batches import savepoint, write_isolating_errors
@@ -444,7 +444,7 @@ class _Checker:
         def parameters(groups: list[str]) -> dict[str, Any]:
             versions = {job.id: job.version for group in groups for job in decisions[group].admit}
             freed_at = {job.id: self._freed_at[group] for group in groups for job in decisions[group].admit}
-            return {"ids": list(versions), "versions": json.dumps(versions), "rooms": json.dumps(freed_at)}
+            return {"ids": list(versions), "versions": dump_jsonb(versions), "rooms": dump_jsonb(freed_at)}
 
         rows = self._write(ADMIT_SQL, [group for group, each in decisions.items() if each.admit], parameters, decisions)
         jobs = [Admitted._make(row) for row in rows]

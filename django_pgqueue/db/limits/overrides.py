@@ -17,6 +17,7 @@ from uuid import UUID
 
 from django_pgqueue.core.keys import Group
 from django_pgqueue.core.limits import FAR_FUTURE, LAST_RANK, OVERRIDE_RANK
+from django_pgqueue.core.serialization import dump_jsonb
 from django_pgqueue.db.base import Connection, change, fetch
 from django_pgqueue.db.notifications import notify_queues_sql
 
@@ -81,7 +82,7 @@ def store(
 ) -> None:
     """Replace the override of *group* with one that lasts *seconds*, or indefinitely. Call this in a transaction."""
     values = {"max_running": max_running, "starts_per_second": starts_per_second, "seconds": seconds}
-    change(connection, SET_SQL, {**_identity(group), **values, "details": json.dumps(details)})
+    change(connection, SET_SQL, {**_identity(group), **values, "details": dump_jsonb(details)})
     fetch(connection, REQUEST_CHECKS_SQL, _identity(group))
 
 

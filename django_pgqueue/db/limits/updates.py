@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from django_pgqueue.core.keys import Group, Keys
+from django_pgqueue.core.serialization import dump_jsonb
 from django_pgqueue.db.base import Connection, fetch
 from django_pgqueue.db.notifications import notify_queues_sql
 
@@ -186,8 +187,8 @@ def update(connection: Connection, jobs: Sequence[LiveJob]) -> set[int]:
     """Write the groups and limits of *jobs*, skipping rows that are locked or have changed. Return the ids written."""
     parameters = {
         "ids": [job.id for job in jobs],
-        "versions": json.dumps({job.id: job.version for job in jobs}),
-        "groups": json.dumps({job.id: Keys(group=job.group).columns for job in jobs}),
+        "versions": dump_jsonb({job.id: job.version for job in jobs}),
+        "groups": dump_jsonb({job.id: Keys(group=job.group).columns for job in jobs}),
     }
     return {job_id for job_id, _ in fetch(connection, UPDATE_SQL, parameters)}
 

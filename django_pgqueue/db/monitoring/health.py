@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from django_pgqueue.db.base import Connection, fetch
 from django_pgqueue.db.scan import QueueRange
-from django_pgqueue.db.workers import RELEASE_OF, SILENT_AFTER_SECONDS
+from django_pgqueue.db.workers import CLOCK_TOLERANCE_SECONDS, RELEASE_OF, SILENT_AFTER_SECONDS
 
 COUNT_LIMIT = 10_000  # counts are capped at this value
 SCANNED_ATTEMPTS = 2_000
@@ -185,6 +185,32 @@ SELECT id, queue_name, task_path, last_error, is_unknown
  LIMIT 12  -- at most 11 rows are only at a limit
 """
 
+# A job that was enqueued or last claimed in the future. One with a run_after may be due at the right time. This reads a
+# bounded number of the jobs that are due next.
+FUTURE_JOB_SQL = """
+SELECT id, date_part('epoch', written_at) - date_part('epoch', clock_timestamp())
+  FROM (
+    SELECT job.*
+      FROM unnest(%(queue_names)s::text[], %(priorities)s::smallint[]) AS span(queue_name, priority)
+     CROSS JOIN LATERAL (
+            SELECT id,
+                   COALESCE(
+                       claimed_at, CASE WHEN available_at < created_at + interval '1 s' THEN created_at END
+                   ) AS written_at
+              FROM django_pgqueue_job
+             WHERE status = 'pending'
+               AND queue_name = span.queue_name
+               AND priority = span.priority
+               AND available_at > (SELECT clock_timestamp() + make_interval(secs => %(tolerance)s::float8))
+             ORDER BY available_at, id
+             LIMIT 1000
+         ) AS job
+     LIMIT 10000
+  ) AS waiting
+ WHERE written_at > clock_timestamp() + make_interval(secs => %(tolerance)s::float8)
+ LIMIT 1
+"""
+
 # Rows that workers could not write. A changed xmin means that the row has been written since, so it is ignored.
 REFUSED_SQL = """
 SELECT job.id, job.queue_name, entry.value ->> 'reason'
@@ -286,7 +312,15 @@ class ReportedWorker(NamedTuple):
 
     @property
     def is_alive(self) -> bool:
-        return not self.has_stopped and self.seconds_since_seen <= SILENT_AFTER_SECONDS
+        return not self.has_stopped and self.was_seen_within(SILENT_AFTER_SECONDS)
+
+    @property
+    def is_ahead_of_clock(self) -> bool:
+        """Whether the clock was set back after the last heartbeat, whose age is then unknown."""
+        return self.seconds_since_seen < -CLOCK_TOLERANCE_SECONDS
+
+    def was_seen_within(self, seconds: float) -> bool:
+        return self.seconds_since_seen <= seconds and not self.is_ahead_of_clock
 
 
 def reported_workers(connection: Connection) -> list[ReportedWorker]:
@@ -498,6 +532,17 @@ def jobs_with_new_features(
         "limit": COUNT_LIMIT,
     }
     return [JobWithFeature(*row) for row in fetch(connection, NEW_FEATURES_SQL, parameters)]
+
+
+class FutureJob(NamedTuple):
+    id: int
+    seconds_ahead: float
+
+
+def future_job(connection: Connection, ranges: Sequence[QueueRange]) -> FutureJob | None:
+    """Return a job in *ranges* whose due time was computed before the clock was set back."""
+    parameters = {**_range_arrays(ranges), "tolerance": CLOCK_TOLERANCE_SECONDS}
+    return next(map(FutureJob._make, fetch(connection, FUTURE_JOB_SQL, parameters)), None)
 
 
 def _range_arrays(ranges: Sequence[QueueRange]) -> dict[str, list]:

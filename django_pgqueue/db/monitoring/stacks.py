@@ -10,6 +10,7 @@ import secrets
 import time
 from typing import Any
 
+from django_pgqueue.core.serialization import dump_jsonb
 from django_pgqueue.db.base import Connection, change, fetch
 
 STACK_CHANNEL = "django_pgqueue_stack"  # the payload is a JSON object with a job id and a token
@@ -45,7 +46,7 @@ def request_stack(connection: Connection, job_id: int) -> str | None:
     in autocommit mode, or the notification is not delivered.
     """
     token = secrets.token_hex(8)
-    request = json.dumps({"job": job_id, "token": token})
+    request = dump_jsonb({"job": job_id, "token": token})
     fetch(connection, REQUEST_SQL, {"channel": STACK_CHANNEL, "request": request})
     deadline = time.monotonic() + ANSWER_SECONDS
     while time.monotonic() < deadline:

@@ -182,7 +182,7 @@ class MaintenanceThread(RestartingThread):
             self._checking.next_at = min(self._checking.next_at, self._checked_at + CHECK_PAUSE_SECONDS)
 
     def _do(self, routine: Routine) -> None:
-        was_unavailable, problem, began = self.session.is_unavailable, routine.problem, clock.now()
+        was_unavailable, failing, began = self.session.is_unavailable, self._failing_routines(), clock.now()
         try:
             pause = routine.run()
             for quarantine in self._quarantines:
@@ -195,7 +195,7 @@ class MaintenanceThread(RestartingThread):
                 logger.info("Schedules, pauses and statistics are now running.")
             self._not_ready.discard(routine)
         routine.next_at = clock.now() + pause
-        if routine.problem != problem:
+        if self._failing_routines() != failing:
             self._reporting.next_at = min(self._reporting.next_at, clock.now())
         if was_unavailable and not self.session.is_unavailable:
             self._renewing.next_at = 0.0  # the children can't claim until leases have been renewed
@@ -265,4 +265,7 @@ class MaintenanceThread(RestartingThread):
         return pause
 
     def _failing_routines(self) -> dict[str, str]:
-        return {routine.name: routine.problem for routine in self._routines if routine.problem}
+        failing = {routine.name: routine.problem for routine in self._routines if routine.problem}
+        if self._scheduler.problem:
+            failing.setdefault("schedules", self._scheduler.problem)
+        return failing

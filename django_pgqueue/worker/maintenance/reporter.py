@@ -1,6 +1,5 @@
 """The maintenance routine that writes the worker's own row, which monitoring reads. No job depends on it."""
 
-import json
 import logging
 import os
 import random
@@ -12,6 +11,7 @@ from dataclasses import asdict, dataclass, field
 import psycopg
 
 from django_pgqueue.core import clock
+from django_pgqueue.core.serialization import dump_jsonb
 from django_pgqueue.db import workers
 from django_pgqueue.worker.config import WorkerConfig
 from django_pgqueue.worker.ipc.process import ChildProcess
@@ -66,7 +66,7 @@ class WorkerReporter:
             process_id=os.getpid(),
             backend=config.backend,
             queues=str(config.queues),
-            serves=json.dumps(asdict(config.queues)),
+            serves=dump_jsonb(asdict(config.queues)),
             concurrency=config.slots,
             seconds_since_loop=clock.now() - self._loop_ok_at,
             max_connections=config.connections,

@@ -48,7 +48,6 @@ LOCKED_PAUSE_SECONDS = 5.0  # before retrying a job whose key was locked
 TICK_BATCH_SIZE = 50  # per transaction, during which no leases are renewed
 LATE = timedelta(minutes=1)  # a tick that is handled later than this counts as missed
 MAX_BACKFILL = timedelta(days=1)  # how far back missed="all" goes
-LONGEST_TRANSACTION = timedelta(hours=1)  # The longest that a transaction which changes a schedule is assumed to take.
 
 
 class Changes(NamedTuple):
@@ -77,6 +76,7 @@ class Scheduler:
         self._name = name
         self._session = session
         self._versions: object = None  # Poll.versions as of the last time that nothing needed reconciling
+        self._polled_at: datetime | None = None  # by the database clock
         self._has_declared = False  # whether a child has imported all tasks
         self._is_complete = True  # whether all of those imports succeeded
         self._declared: dict[str, str] = {}  # name -> fingerprint of the schedules in this worker's code
@@ -85,6 +85,15 @@ class Scheduler:
         self._is_isolating = False  # one schedule per transaction, after a lock conflict
         self._busy_until: dict[int, float] = {}  # schedule id -> monotonic time of the next try after a lock conflict
         self._logged_conflicts: set[str] = set()  # name conflicts that `_state` has already logged
+        self._waiting_for_clock: set[int] = set()  # the schedules that `_log_clock_waits` has already logged
+        self._refused: Sequence[str] = ()  # see `Declarations`
+
+    @property
+    def problem(self) -> str:
+        """Which schedules in this worker's code have no row that could report their problem, or ""."""
+        if not (self._refused and self._config.run_schedules):
+            return ""
+        return f"the database cannot store these schedules: {', '.join(self._refused)}"
 
     def run_once(self) -> float:
         """Run one step. Return the seconds until the next."""
@@ -92,6 +101,9 @@ class Scheduler:
             return self._enqueue_backlog()
         with self._session.single() as connection:
             poll = schedules.poll(connection, self._config.backend, self._served)
+        if self._polled_at is not None and poll.now < self._polled_at:
+            self._versions = None  # The clock was set back. Reconciling logs the schedules that are affected.
+        self._polled_at = poll.now
         if poll.versions != self._versions:
             return self._reconcile(poll)
         if poll.due_in is not None and poll.due_in <= 0:
@@ -123,6 +135,8 @@ class Scheduler:
                 self._declared, self._is_complete = declarations.own or {}, declarations.is_complete
                 self._served = [each.id for each in states if self._serves(each.name, each.fingerprint)]
                 self._versions = poll.versions
+                self._refused = declarations.refused
+                self._log_clock_waits(states)
                 return 0.0
             if not schedules.try_lock(connection):
                 return BUSY_PAUSE_SECONDS
@@ -148,6 +162,17 @@ class Scheduler:
                     each.name,
                 )
         return states, declarations
+
+    def _log_clock_waits(self, states: list[ScheduleState]) -> None:
+        waiting = [each for each in states if each.waits_for_clock and self._serves(each.name, each.fingerprint)]
+        for each in waiting:
+            if each.id not in self._waiting_for_clock:
+                logger.warning(
+                    "The database clock was set back, so schedule %r waits until %s. Run 'manage.py pgqueue doctor'.",
+                    each.name,
+                    each.next_at,
+                )
+        self._waiting_for_clock = {each.id for each in waiting}
 
     def _serves(self, name: str, fingerprint: str | None) -> bool:
         return self._config.run_schedules and (fingerprint is None or self._declared.get(name) == fingerprint)
@@ -279,9 +304,9 @@ def _needs_plan(state: ScheduleState) -> bool:
 def _next_tick(state: ScheduleState) -> datetime:
     """Return the first tick since the schedule changed, except for those that have been handled since."""
     since, last = state.changed_at, state.last_at
-    # A schedule keeps running until its change commits, so the last tick can be later than the change. If it is much
-    # later, it came from a wrong clock and is ignored.
-    if last is not None and (state.planned_for == since or last < since + LONGEST_TRANSACTION):
+    # A schedule keeps running until its change commits, so the last tick can be later than the change. If it is well
+    # in the future, the clock was set back, and a change is how an operator resumes the schedule.
+    if last is not None and (state.planned_for == since or last <= state.now + schedules.CLOCK_TOLERANCE):
         since = max(since, last)
     return _timing(state).next(since)
 

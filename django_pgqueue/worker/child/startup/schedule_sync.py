@@ -7,7 +7,7 @@ The supervisor enqueues scheduled jobs, but it also renews leases, so it must no
 import logging
 import os
 import threading
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
@@ -16,8 +16,10 @@ import psycopg
 from django_pgqueue import registry
 from django_pgqueue.compat import InvalidTask, task_backends
 from django_pgqueue.core.conf import Options
+from django_pgqueue.db.base import is_row_error
+from django_pgqueue.db.batches import write_isolating_errors
 from django_pgqueue.db.client.connection import Session
-from django_pgqueue.db.declarations import declare, named_after_tasks
+from django_pgqueue.db.declarations import check_storable, declare, named_after_tasks
 from django_pgqueue.registry import dormant_schedule_modules
 from django_pgqueue.schedules import declared
 from django_pgqueue.worker.config import WorkerConfig
@@ -63,25 +65,55 @@ class ScheduleSync(RestartingThread):
         definitions, is_complete = self._schedules
         session = Session(self._config.database, f"pgqueue schedules {os.getpid()}")
         has_declared = False
+        refused: list[str] = []
         while True:
             self._is_due.clear()
             try:
                 with session.single() as connection:
                     existing = named_after_tasks(connection, self._config.backend)
+                if not has_declared:
+                    refused += _remove_unstorable(session, definitions)
                 add_former_names(definitions, existing)
                 with session.transaction() as connection:
                     # A repeated declaration must not replace one from a newer child.
-                    declare(connection, self._worker, definitions, is_complete=is_complete, replace=not has_declared)
+                    declare(
+                        connection,
+                        self._worker,
+                        definitions,
+                        is_complete=is_complete,
+                        replace=not has_declared,
+                        refused=refused,
+                    )
                 has_declared = True
-            except psycopg.Error as error:  # the supervisor logs database problems
-                logger.debug("Could not declare schedules: %s", error)
+            except psycopg.Error as error:  # The supervisor logs problems that affect the whole database.
+                level = logging.ERROR if is_row_error(error) else logging.DEBUG
+                logger.log(level, "Could not declare schedules: %s", _reason(error))
             finally:
                 session.close()
             if not self._is_stopping:
                 # If the declaration were lost, the schedules would stop silently, so repeat it unless there are none.
-                self._is_due.wait(None if has_declared and not definitions else REPEAT_SECONDS)
+                self._is_due.wait(None if has_declared and not (definitions or refused) else REPEAT_SECONDS)
             if self._is_stopping:
                 return
+
+
+def _remove_unstorable(session: Session, definitions: dict[str, dict[str, Any]]) -> list[str]:
+    """Remove the *definitions* that the database can't store, so that the others run. Return their names."""
+
+    def check(names: Sequence[str]) -> None:
+        with session.transaction() as connection:
+            check_storable(connection, {name: definitions[name] for name in names})
+
+    refused = write_isolating_errors(sorted(definitions), check)
+    for name, error in refused:
+        del definitions[name]
+        logger.error("The schedule %r does not run, because the database cannot store it: %s", name, _reason(error))
+    return [name for name, _ in refused]
+
+
+def _reason(error: BaseException) -> str:
+    """Return the first line of *error*. The others may quote a schedule's arguments."""
+    return str(error).partition("\n")[0]
 
 
 def read_schedules(backend: str, *, is_complete: bool) -> DeclaredSchedules:
