@@ -253,7 +253,8 @@ class _Stopper:
         self.is_requested = True
         cancel, self.cancel_coroutine = self.cancel_coroutine, None
         if cancel is not None:
-            cancel()
+            with suppress(RuntimeError):  # The task has just ended, and its loop is closed.
+                cancel()
         elif self._is_interruptible:
             # The debugger's prompt catches KeyboardInterrupt, as users expect of Ctrl-C.
             raise KeyboardInterrupt if number == signal.SIGINT else Interrupted

@@ -17,6 +17,7 @@ from django.core.management import CommandError, call_command
 from django.db import connection, transaction
 from django.utils import timezone, translation
 
+from django_pgqueue.execution.foreground import _Stopper
 from django_pgqueue.models import Job
 from django_pgqueue.models.managers import JobManager
 from django_pgqueue.signals import worker_process_started
@@ -424,3 +425,13 @@ def test_a_job_in_the_middle_of_an_unchecked_backlog_is_admitted(monkeypatch):
     call_command("pgqueue", "run", ids[10], stdout=io.StringIO())
 
     assert row(int(ids[10]), "status") == ("done",)
+
+
+def test_a_signal_that_finds_the_tasks_loop_closed_does_not_fail_the_task():
+    loop, stopper = asyncio.new_event_loop(), _Stopper()
+    stopper.cancel_coroutine = lambda: loop.call_soon_threadsafe(print)
+    loop.close()
+
+    stopper._on_signal(signal.SIGINT, None)
+
+    assert stopper.is_requested

@@ -4,6 +4,7 @@ import asyncio
 import inspect
 import logging
 from collections.abc import Callable
+from types import FrameType
 
 from django_pgqueue.core import clock
 
@@ -35,7 +36,7 @@ class BlockDetector:
 
     def check(self) -> float:
         """Call this about once a second. Return for how many seconds a lasting block has delayed other jobs, or 0."""
-        if self._event_loop.thread_id is None:
+        if not self._event_loop.is_running:
             return 0.0
         now = clock.now()
         elapsed, self._checked_at = min(now - self._checked_at, MAX_CHECK_INTERVAL_SECONDS), now
@@ -61,7 +62,10 @@ class BlockDetector:
         return next((job for job in self._running() if task and job.resources and job.resources.owns(task)), None)
 
     def _warn(self, job: InFlightJob | None) -> None:
-        place = _blocking_line(self._event_loop.thread_id or 0)
+        frames = stack_of(self._event_loop.thread_id or 0)
+        if not frames:  # The loop has stopped during this check.
+            return
+        place = _blocking_line(frames)
         subject = "a middleware or a background task" if job is None else f"job {job.row.id} ({job.row.task_path})"
         self.cause = f"{subject} at {place}"
         if clock.now() >= self._warn_at.get(place, 0.0):
@@ -75,9 +79,8 @@ class BlockDetector:
             )
 
 
-def _blocking_line(thread: int) -> str:
+def _blocking_line(frames: list[tuple[FrameType, int]]) -> str:
     """Return the line at which the innermost coroutine is, because the functions that it calls are free to block."""
-    frames = stack_of(thread)
     flags = inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
     frame, line = next((each for each in frames if each[0].f_code.co_flags & flags), frames[0])
     return f"{frame.f_code.co_filename}:{line} in {frame.f_code.co_name}()"

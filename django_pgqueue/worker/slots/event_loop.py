@@ -43,13 +43,23 @@ class EventLoop:
         self._tasks: dict[asyncio.Task[None], tuple[object, Callable[[], None]]] = {}  # asyncio holds them weakly.
         self._waiting: dict[object, Callable[[], None]] = {}
 
+    @property
+    def is_running(self) -> bool:
+        return self.thread_id is not None and not self._stopping
+
     def call_soon(self, function: Callable[..., None], *args: Any) -> None:
-        """Call *function* in the loop. Safe to call from any thread."""
+        """Call *function* in the loop, unless that is stopped first. Safe to call from any thread."""
+        if self._stopping:
+            return
         loop = self.loop()
         self._calls.append(partial(function, *args))
         if not self._is_woken:  # Waking the loop hands over the GIL, and a busy loop keeps it for milliseconds.
             self._is_woken = True
-            loop.call_soon_threadsafe(self._run_calls, context=self._context)
+            try:
+                loop.call_soon_threadsafe(self._run_calls, context=self._context)
+            except RuntimeError:
+                if not self._stopping:  # Otherwise `stop` has closed the loop since the check above.
+                    raise
 
     def start_task(
         self, key: object, function: Callable[[], Awaitable[None]], context: Context, on_done: Callable[[], None]
@@ -79,8 +89,8 @@ class EventLoop:
 
     def stop(self) -> None:
         """Stop the loop. If it is blocked for STOP_SECONDS, leave it running until the process exits."""
-        if self._loop is not None and self._thread is not None:
-            self._stopping = True
+        self._stopping = True
+        if self._loop is not None and self._thread is not None and not self._loop.is_closed():
             self._loop.call_soon_threadsafe(self._loop.stop)
             self._thread.join(STOP_SECONDS)
             if not self._thread.is_alive():
