@@ -1,14 +1,19 @@
 """No state leaks from one job to the next: sessions, transactions, languages, time zones, query logs or connections."""
 
+import asyncio
 import threading
 from collections import defaultdict
+from contextlib import suppress
 from contextvars import copy_context
 
+import django
 import pytest
 from asgiref.sync import sync_to_async
 from django.db import connections
+from django.dispatch import Signal
 from django.utils import translation
 
+from django_pgqueue.execution.connections.leftover_generators import patch_context_restore
 from django_pgqueue.models import Job
 from tests.support.app import leftover_tasks, tasks
 from tests.support.app.models import Mark
@@ -151,6 +156,40 @@ def test_an_abandoned_coroutine_does_not_pass_its_context_to_the_job_that_frees_
         assert Job.objects.get(pk=result.id).return_value == ["public", "en-us", later.module_path]
 
 
+@pytest.mark.versions
+def test_an_abandoned_signal_does_not_pass_its_context_to_the_job_that_frees_it(start_worker):
+    start_worker()
+
+    for method in ("asend", "asend_robust"):
+        for later in (leftover_tasks.free, leftover_tasks.free_async, leftover_tasks.free_in_sync_call):
+            wait_for_status(leftover_tasks.abandon_a_signal.enqueue(method).id, "done")
+            result = later.enqueue()
+            wait_for_status(result.id, "done")
+
+            assert Job.objects.get(pk=result.id).return_value == ["public", "en-us", later.module_path]
+
+
+@pytest.mark.skipif(django.VERSION < (6, 1), reason="Earlier versions give each async receiver its own context.")
+@pytest.mark.parametrize("fails", [False, True])
+def test_a_receiver_still_passes_its_context_to_the_sender(fails):
+    patch_context_restore()
+    signal = Signal()
+
+    async def receiver(**kwargs):
+        leftover_tasks.tenant.set("green")
+        if fails:
+            raise ValueError
+
+    async def send():
+        with suppress(ValueError):
+            await signal.asend(None)
+        return leftover_tasks.tenant.get()
+
+    signal.connect(receiver)
+
+    assert asyncio.run(send()) == "green"
+
+
 def test_a_coroutine_that_the_stopped_loop_leaves_pending_does_not_pass_on_its_context(make_slots, monkeypatch):
     slots, is_due, contexts = make_slots(1), threading.Event(), []
     loop = slots.event_loop.loop()
@@ -168,7 +207,6 @@ def test_a_coroutine_that_the_stopped_loop_leaves_pending_does_not_pass_on_its_c
     assert is_due.wait(PATIENCE_SECONDS)
     monkeypatch.setattr("django_pgqueue.worker.slots.event_loop.STOP_SECONDS", PATIENCE_SECONDS)
     slots.event_loop.stop()
-    slots.event_loop.stop = lambda: None  # The fixture would stop it again.
 
     assert leftover_tasks.free_the_call() == ["public", "en-us", None]
 

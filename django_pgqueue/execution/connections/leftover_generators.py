@@ -3,7 +3,7 @@ Keep the objects that a job leaves behind from reaching the session or the conte
 
 Python finalizes an unfinished generator in whichever thread happens to free it. One from ``aiterator()`` then closes
 its cursor, and one that is inside ``transaction.atomic()`` rolls back. A coroutine that is inside ``sync_to_async()``
-copies its context variables to that thread.
+or ``Signal.asend()`` copies its context variables to that thread.
 """
 
 import socket
@@ -17,6 +17,7 @@ import psycopg
 from asgiref import sync
 from django.db import transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
+from django.dispatch import dispatcher
 from psycopg.pq import PGconn
 
 from django_pgqueue.core.system import duplicate_socket
@@ -99,10 +100,15 @@ def patch_context_restore() -> None:
     Keep a leftover coroutine from giving its job's tenant, language and claim to the code that frees it.
 
     ``sync_to_async()`` copies the call's context variables back in a ``finally`` block. If its loop has stopped, that
-    block runs when the coroutine is finalized, in whichever context is current then.
+    block runs when the coroutine is finalized, in whichever context is current then. Since Django 6.1, signals do the
+    same with their own copy of asgiref's function.
     """
-    original: Callable[..., None] = sync._restore_context
+    sync._restore_context = _unless_finalizing(sync._restore_context)
+    if hasattr(dispatcher, "_restore_context"):
+        dispatcher._restore_context = _unless_finalizing(dispatcher._restore_context)
 
+
+def _unless_finalizing(original: Callable[..., None]) -> Callable[..., None]:
     @wraps(original)
     def restore_context(*args: Any, **kwargs: Any) -> None:
         error = sys.exception()
@@ -111,4 +117,4 @@ def patch_context_restore() -> None:
         if traceback is None or traceback.tb_frame is not sys._getframe(1):
             original(*args, **kwargs)
 
-    sync._restore_context = restore_context
+    return restore_context

@@ -7,6 +7,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import ContextVar
 
 from asgiref.sync import sync_to_async
+from django.dispatch import Signal
 from django.utils import translation
 
 from django_pgqueue import task
@@ -48,6 +49,23 @@ def abandon():
     """Close a loop with a pending task, as happens after ``run_until_complete()`` of a ``gather()`` that fails."""
     loop = asyncio.new_event_loop()
     abandon_a_call(loop, lambda: loop.call_soon(loop.stop))
+    loop.run_forever()
+    loop.close()
+
+
+@task(max_attempts=1)
+def abandon_a_signal(method):
+    """Close a loop while the *method* of a signal is waiting for a receiver."""
+    loop, signal = asyncio.new_event_loop(), Signal()
+
+    async def receiver(**kwargs):
+        loop.stop()
+        await loop.create_future()
+
+    signal.connect(receiver)
+    tenant.set("blue")
+    translation.activate("de")
+    _abandoned.append(loop.create_task(getattr(signal, method)(None)))
     loop.run_forever()
     loop.close()
 
