@@ -23,6 +23,7 @@ from django_pgqueue.core.errors import exception_chain
 from django_pgqueue.core.system import duplicate_socket
 from django_pgqueue.exceptions import Interruption
 
+from .connections.pooling_backends import driver_connection
 from .thread_holds import wait_while_held
 
 logger = logging.getLogger("django_pgqueue")
@@ -47,15 +48,17 @@ def cancel_statement(wrapper: BaseDatabaseWrapper, raw: psycopg.Connection) -> b
 
     *raw* is the current or a recent psycopg connection of *wrapper*.
     """
+    connection = driver_connection(raw)
     with suppress(OSError, psycopg.Error):  # The connection was just closed, or the database is unavailable.
-        if is_running_statement(raw):
+        if connection is not None and is_running_statement(connection):
             patch_operational_error()
-            _cancel(wrapper, raw)
+            _cancel(wrapper, connection)
             return True
     return False
 
 
 def is_running_statement(raw: psycopg.Connection | None) -> bool:
+    raw = driver_connection(raw)
     return raw is not None and raw.pgconn.transaction_status == psycopg.pq.TransactionStatus.ACTIVE
 
 

@@ -7,7 +7,10 @@ from django.db import connection, connections
 from psycopg.rows import tuple_row
 
 from django_pgqueue.checks import check_options_are_accepted
+from django_pgqueue.execution.connections import early_release, read_only, wrappers
+from django_pgqueue.execution.query_cancel import is_running_statement
 from django_pgqueue.models import Job
+from django_pgqueue.worker.slots import interruption
 from tests.support.packages import programs_with
 from tests.support.projects import Project, new_database, server_environment
 
@@ -30,7 +33,8 @@ TASKS = {
 }
 """
 TASKS = """
-from django.db import connection
+import time
+from django.db import connection, transaction
 from django_pgqueue import call_with_soft_timeout, task
 
 @task(max_attempts=1)
@@ -49,17 +53,30 @@ def visit(how):
 @task(max_attempts=1, atomic=True)
 def visit_atomically():
     visit.call("return")
+
+@task(max_attempts=1, timeout=2)
+def close_in_transaction(then):
+    transaction.atomic().__enter__()
+    connection.close()  # Django keeps the proxy until the block ends.
+    while then == "wait":
+        time.sleep(0.01)
 """
 SCENARIO = """
 import django
 from django.core.management import call_command
 django.setup()
-from shop.tasks import visit, visit_atomically
+from shop.tasks import close_in_transaction, visit, visit_atomically
 call_command("migrate", verbosity=0)
 visit.enqueue_many([["return"], ["close"]])
 visit_atomically.enqueue()
 visit.enqueue("soft timeout")
-call_command("runworker", "--burst", "--concurrency", "1")
+call_command("runworker", "--burst", "--concurrency", "1", "--verbosity", "2")
+print("closing", flush=True)
+results = [close_in_transaction.enqueue(then) for then in ("return", "wait")]
+call_command("runworker", "--burst", "--verbosity", "2")
+for result in results:
+    result.refresh()
+print("errors:", [error.exception_class.__name__ for result in results for error in result.errors])
 """
 
 
@@ -82,7 +99,38 @@ def test_jobs_are_isolated_or_the_worker_warns(reuse, tmp_path):
 
     assert output.count("tenant: None") == (4 if reuse else 1), output
     assert ("REUSE_CONNECTIONS is False" in output) == (not reuse)
-    assert "Traceback" not in output
+    assert "Traceback" not in output.partition("closing\n")[0]
+    assert "AttributeError" not in output
+    assert "errors: ['TaskTimeout']" in output
+
+
+class EmptyProxy:
+    """SQLAlchemy's proxy after its session has ended or returned to the pool."""
+
+    dbapi_connection = None
+
+
+@pytest.mark.parametrize(
+    "use",
+    [
+        read_only.check,
+        read_only.check_before_release,
+        early_release._is_between_transactions,
+        interruption._is_busy,
+        interruption._unlock,
+        pytest.param(lambda wrapper: interruption.cancel_statements([wrapper]), id="cancel_statements"),
+        pytest.param(lambda wrapper: is_running_statement(wrapper.connection), id="is_running_statement"),
+        pytest.param(lambda wrapper: wrappers.has_any_transaction(), id="has_any_transaction"),
+        pytest.param(lambda wrapper: wrappers.check_no_open_transactions(), id="check_no_open_transactions"),
+    ],
+)
+def test_a_proxy_without_a_session_counts_as_no_connection(use, monkeypatch):
+    wrapper = connection.copy()
+    wrapper.connection, wrapper.autocommit = EmptyProxy(), True
+    monkeypatch.setattr(read_only, "_primaries", {wrapper.alias})
+    monkeypatch.setattr(wrappers, "thread_wrappers", lambda: [wrapper])
+
+    assert not use(wrapper)
 
 
 # Like django-db-geventpool, it takes its options out only when it connects.

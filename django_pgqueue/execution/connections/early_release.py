@@ -17,6 +17,7 @@ from psycopg.pq import TransactionStatus
 from django_pgqueue.db.base import outermost_execute_wrapper
 
 from . import session_pool
+from .pooling_backends import driver_connection
 from .wrappers import thread_wrappers
 
 logger = logging.getLogger("django_pgqueue")
@@ -56,11 +57,12 @@ def count_execute_wrappers(wrappers: list[Any]) -> int:
 
 
 def _is_between_transactions(wrapper: BaseDatabaseWrapper) -> bool:
+    raw = driver_connection(wrapper.connection)
     return (
-        wrapper.connection is not None
+        raw is not None
         and wrapper.autocommit
         and not wrapper.in_atomic_block
-        and wrapper.connection.pgconn.transaction_status == TransactionStatus.IDLE
+        and raw.pgconn.transaction_status == TransactionStatus.IDLE
     )
 
 

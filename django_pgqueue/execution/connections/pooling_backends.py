@@ -8,6 +8,7 @@ different matter: workers turn it off.
 from functools import cache
 from typing import Any
 
+import psycopg
 from django.core import checks
 from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
@@ -27,6 +28,15 @@ def has_own_pool(wrapper: BaseDatabaseWrapper) -> bool:
 @cache
 def _is_from_pooling_package(wrapper_class: type) -> bool:
     return any("pool" in base.__module__.partition(".")[0] for base in wrapper_class.__mro__)
+
+
+def driver_connection(connection: Any) -> psycopg.Connection[Any] | None:
+    """
+    Return a wrapper's *connection* without SQLAlchemy's proxy, or ``None`` if there is no connection.
+
+    That proxy loses psycopg's attributes when it is closed, and Django keeps it until the atomic block ends.
+    """
+    return getattr(connection, "dbapi_connection", connection)
 
 
 def end_session(connection: Any) -> None:

@@ -12,6 +12,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from psycopg.pq import TransactionStatus
 
 from . import sessions
+from .pooling_backends import driver_connection
 
 # reset_val ignores values that the task has set for its own session.
 READ_ONLY_SERVER_SQL = b"""
@@ -31,7 +32,8 @@ def watch(jobs_database: str) -> None:
 
 def check_before_release(wrapper: BaseDatabaseWrapper) -> None:
     """Like `check`, but without a query unless there is a sign of a read-only server."""
-    if wrapper.connection is None or (pgconn := wrapper.connection.pgconn).transaction_status != TransactionStatus.IDLE:
+    raw = driver_connection(wrapper.connection)
+    if raw is None or (pgconn := raw.pgconn).transaction_status != TransactionStatus.IDLE:
         return
     # A rollback clears errors_occurred, and a pooler may not forward the parameters.
     if wrapper.errors_occurred or b"on" in map(pgconn.parameter_status, _REPORTED_PARAMETERS):
@@ -41,8 +43,9 @@ def check_before_release(wrapper: BaseDatabaseWrapper) -> None:
 def check(wrapper: BaseDatabaseWrapper) -> None:
     """Record whether *wrapper* is connected to a read-only server that should accept writes."""
     global _seen_at
-    if wrapper.alias in _primaries and wrapper.vendor == "postgresql" and wrapper.connection is not None:
-        result = sessions.query(wrapper.connection, READ_ONLY_SERVER_SQL)
+    raw = driver_connection(wrapper.connection)
+    if wrapper.alias in _primaries and wrapper.vendor == "postgresql" and raw is not None:
+        result = sessions.query(raw, READ_ONLY_SERVER_SQL)
         if result is not None and result.get_value(0, 0) == b"t":
             _seen_at = time.monotonic()
 

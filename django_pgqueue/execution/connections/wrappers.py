@@ -24,7 +24,7 @@ from django_pgqueue.exceptions import TransactionLeftOpen
 from django_pgqueue.execution.query_cancel import cancel_statement
 
 from . import leftover_generators, session_pool, sessions
-from .pooling_backends import end_session, is_third_party
+from .pooling_backends import driver_connection, end_session, is_third_party
 
 logger = logging.getLogger("django_pgqueue")
 
@@ -110,8 +110,8 @@ def has_any_transaction() -> bool:
         wrapper.in_atomic_block
         or (
             wrapper.vendor == "postgresql"
-            and wrapper.connection is not None
-            and wrapper.connection.pgconn.transaction_status != TransactionStatus.IDLE
+            and (raw := driver_connection(wrapper.connection)) is not None
+            and raw.pgconn.transaction_status != TransactionStatus.IDLE
         )
         for wrapper in thread_wrappers()
     )
@@ -130,7 +130,8 @@ def check_no_open_transactions(atomic_database: str | None = None) -> None:
         if wrapper.alias == atomic_database:
             is_open = len(wrapper.atomic_blocks) > 1
         elif wrapper.vendor == "postgresql":
-            is_open = _has_written(wrapper.connection)
+            raw = driver_connection(wrapper.connection)
+            is_open = raw is not None and _has_written(raw)
         else:
             is_open = wrapper.in_atomic_block
         if is_open:

@@ -39,6 +39,7 @@ from django_pgqueue.core.errors import clear_frames, exception_chain, get_traceb
 from django_pgqueue.exceptions import Interruption
 from django_pgqueue.execution import thread_holds
 from django_pgqueue.execution.connections import sessions
+from django_pgqueue.execution.connections.pooling_backends import driver_connection
 from django_pgqueue.execution.connections.wrappers import thread_wrappers
 from django_pgqueue.execution.current import call_then_protect
 from django_pgqueue.execution.query_cancel import cancel_statement, check_before_next_query, is_running_statement
@@ -403,7 +404,7 @@ def raise_in(thread: threading.Thread, exception_class: type[BaseException]) -> 
 
 def _is_busy(wrapper: BaseDatabaseWrapper) -> bool:
     """psycopg takes the lock before it sends a statement, which only then counts as running."""
-    raw = wrapper.connection
+    raw = driver_connection(wrapper.connection)
     return raw is not None and (raw.lock.locked() or is_running_statement(raw))
 
 
@@ -413,7 +414,7 @@ def _unlock(wrapper: BaseDatabaseWrapper) -> bool:
 
     This happens on the main thread, which `with_locks` doesn't cover.
     """
-    raw = wrapper.connection
+    raw = driver_connection(wrapper.connection)
     if raw is None or wrapper.vendor != "postgresql" or is_running_statement(raw):
         return False
     was_left_locked = not raw.lock.acquire(timeout=UNLOCK_SECONDS)
