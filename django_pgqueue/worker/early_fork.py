@@ -12,7 +12,7 @@ import os
 import socket
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import NoReturn, Protocol
 
 from django.apps import apps
@@ -23,7 +23,7 @@ from django_pgqueue.core.loggers import keeping_loggers_enabled
 from . import entry, launch
 from .child.main import main
 from .child.startup.advice import is_patched_by_gevent
-from .child.startup.preload import prepare_to_fork, serve_forks
+from .child.startup.preload import possible_obstacles, prepare_to_fork, serve_forks
 from .ipc.fork_server import PR_SET_CHILD_SUBREAPER, ForkedProcess, Server, log_second_import
 from .system import prctl, unix
 
@@ -42,6 +42,7 @@ class EarlyFork:
     def __init__(self, obstacle: str = "") -> None:
         self._obstacles = [obstacle] if obstacle else []
         self._watches: list[ImportWatch] = []
+        self._before_checks: set[str] | None = None  # The threads and connections that the checks didn't cause.
 
     @contextmanager
     def checking(self) -> Iterator[None]:
@@ -58,6 +59,8 @@ class EarlyFork:
                 ]
             except Exception:  # The checks or the server report it.
                 self._obstacles.append("a task source that can't be loaded")
+            with suppress(OSError):  # Only Linux has /proc.
+                self._before_checks = set(possible_obstacles(stdin=0))
             yield
 
     def start_server(self, restore_signals: Callable[[], None]) -> Server | None:
@@ -65,9 +68,12 @@ class EarlyFork:
         if not prctl(PR_SET_CHILD_SUBREAPER, 1):  # `ForkServer` logs that it requires Linux.
             return None
         try:
-            if not (obstacles := self._differences() or prepare_to_fork(stdin=0)):
+            if differences := self._differences():
+                log_second_import(f"the command has {' and '.join(differences)}")
+            elif obstacles := prepare_to_fork(stdin=0):
+                log_second_import(f"the command has {' and '.join(obstacles)}", self._remedy(obstacles))
+            else:
                 return self._fork(restore_signals)
-            log_second_import(f"the command has {' and '.join(obstacles)}")
         except OSError as error:
             log_second_import(f"the command could not fork ({error})")
         return None
@@ -83,6 +89,18 @@ class EarlyFork:
             *(["gevent's patches"] if is_patched_by_gevent() else []),
             *(each for watch in self._watches for each in watch.after_checks()),
         ]
+
+    def _remedy(self, obstacles: list[str]) -> str:
+        """Suggest skipping the system checks if they have caused all *obstacles*."""
+        if self._before_checks is None or self._before_checks.intersection(obstacles):
+            return ""
+        # Celery runs the checks again when it imports its tasks.
+        for_celery = " and set CELERY_SKIP_CHECKS=1" if apps.is_installed("django_pgqueue.contrib.celery") else ""
+        return (
+            f"The system checks or their imports caused this. To avoid it, add --skip-checks{for_celery}, and run "
+            "'manage.py check' when you deploy. Jobs then miss the signal receivers that only your URLs, middleware "
+            "or template libraries connect."
+        )
 
     def _fork(self, restore_signals: Callable[[], None]) -> Server:
         ours, theirs = socket.socketpair()

@@ -173,12 +173,13 @@ class ForkServer(Launcher):
             self._server = None
 
 
-def log_second_import(reason: str) -> None:
+def log_second_import(reason: str, remedy: str = "") -> None:
     logger.warning(
         "In spite of --preload all, a fork server imports the project again, because %s. That takes about %d MB more, "
-        "and its children don't inherit what manage.py did.",
+        "and its children don't inherit what manage.py did.%s",
         reason,
         resident_megabytes(),
+        remedy and f" {remedy}",
     )
 
 

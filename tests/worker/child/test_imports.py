@@ -476,6 +476,49 @@ def test_children_share_the_commands_import_unless_that_is_unsafe(site, code, fl
     assert worker.stop() == 0
     assert len(worker.warnings) == bool(reason)
     assert not reason or re.search(rf"imports the project again, because .*{reason}.* \d+ MB more", worker.log)
+    assert ("--skip-checks" in worker.log) == (reason in ("thread 'agent'", "a socket open"))
+
+
+CHECK_THAT_CONNECTS = """
+import socket
+from django.core import checks
+
+kept = []
+
+@checks.register
+def use_cache(**kwargs):
+    kept.append(socket.socketpair())
+    return []
+"""
+
+
+@pytest.mark.linux
+@pytest.mark.parametrize("has_bridge", [False, True])
+def test_a_check_that_prevents_sharing_gets_a_remedy_that_works(site, has_bridge):
+    site.append("apps", CHECK_THAT_CONNECTS)
+    site.append("settings", BRIDGE * has_bridge)
+
+    warned = site.start("--preload all --burst")
+    assert warned.wait() == 0
+    repaired = site.start("--preload all --burst --concurrency 1 --skip-checks", CELERY_SKIP_CHECKS="1" * has_bridge)
+
+    assert re.search("In spite of --preload all.* --skip-checks.* receivers", warned.log)
+    assert ("CELERY_SKIP_CHECKS=1" in warned.log) == has_bridge
+    assert repaired.wait() == 0
+    assert not repaired.warnings
+
+
+@pytest.mark.linux
+@pytest.mark.parametrize(
+    "code", ["pair = socket.socketpair()", "threading.Thread(target=time.sleep, args=[999], daemon=True).start()"]
+)
+def test_skipping_the_checks_is_not_suggested_if_an_obstacle_precedes_them(site, code):
+    site.append("apps", f"from store import *\n{CHECK_THAT_CONNECTS}\n{code}")
+
+    worker = site.start("--preload all --burst")
+
+    assert worker.wait() == 0
+    assert "In spite of --preload all" in worker.log and "--skip-checks" not in worker.log
 
 
 @pytest.mark.parametrize(("value", "preload"), [(False, False), (True, True), ("all", True)])

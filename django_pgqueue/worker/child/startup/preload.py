@@ -96,16 +96,29 @@ def prepare_to_fork(stdin: int) -> list[str]:
     return obstacles
 
 
+def possible_obstacles(stdin: int) -> list[str]:
+    """Describe the current threads and connections as `prepare_to_fork` does, but without cleaning up first."""
+    return [*_describe_threads([*_python_thread_names(), *_native_thread_names()]), *_open_connections(stdin)]
+
+
 def _running_threads() -> list[str]:
     """Describe the threads that a child would lack."""
-    names = [thread.name for thread in threading.enumerate() if thread is not threading.main_thread()]
+    names = _python_thread_names()
     if not names:
         # Some libraries, such as NumPy's OpenBLAS, stop their threads for a fork and restart them on demand.
         if (pid := unix.os.fork()) == 0:
             os._exit(0)
         _reap(pid)
         names = _native_thread_names()
+    return _describe_threads(names)
+
+
+def _describe_threads(names: list[str]) -> list[str]:
     return [f"the thread {name!r} running" for name in sorted(set(names))]
+
+
+def _python_thread_names() -> list[str]:
+    return [thread.name for thread in threading.enumerate() if thread is not threading.main_thread()]
 
 
 def _native_thread_names() -> list[str]:
