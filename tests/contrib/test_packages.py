@@ -14,7 +14,7 @@ from tests.support.projects import Project, new_database
 PACKAGES = (
     *("django==5.2.*", "django-tasks"),  # django-celery-email needs an attribute that Django 6 lacks
     *("django-tenants", "tenant-schemas-celery==5.*", "django-celery-beat==2.9.*"),
-    *("celery-singleton==0.3.*", "django-celery-email==3.*"),
+    *("celery-once==3.*", "celery-singleton==0.3.*", "django-celery-email==3.*"),
 )
 
 
@@ -65,3 +65,51 @@ def test_tenants_periodic_tasks_locks_and_mail(tmp_path):
 
     # django-celery-email: four attempts for the mail, and four for the report of its failure
     assert seen["mails"] == ["customer@example.com"] * 4 + ["ops@example.com"] * 4
+
+
+LOCKS = """
+import celery, celery_once, celery_singleton, django, json
+from django.conf import settings
+
+settings.configure(
+    INSTALLED_APPS=["django_pgqueue", "django_pgqueue.contrib.celery"],
+    PGQUEUE_CELERY_APP="__main__.app",
+    TASKS={"default": {"BACKEND": "django_pgqueue.PgQueueBackend"}},
+)
+app = celery.Celery(broker="pgqueue://")
+django.setup()
+from django_pgqueue.contrib.celery.doctor import list_differences
+
+@app.task(base=celery_once.QueueOnce, name="once")
+def once(): pass
+
+@app.task(base=celery_singleton.Singleton, name="single")
+def single(): pass
+
+def findings(**changes):
+    app.conf.update(changes)
+    return [f"{each.msg} {each.hint}" for each in list_differences() if each.id.endswith("E008")]
+
+def once_with(backend, url):
+    return {"backend": f"celery_once.backends.{backend}", "settings": {"url": url, "location": "locks"}}
+
+print(json.dumps({
+    "unconfigured": findings(),
+    "broker": findings(ONCE=once_with("Redis", "pgqueue://")),
+    "redis": findings(ONCE=once_with("Redis", "redis://"), singleton_backend_url="redis://"),
+    "unused": findings(ONCE=once_with("File", "pgqueue://"), singleton_backend_url=None, singleton_backend_class=str),
+}))
+"""
+
+
+@pytest.mark.package
+def test_doctor_names_the_settings_with_which_locks_would_use_the_brokers_url(tmp_path):
+    (tmp_path / "locks.py").write_text(LOCKS)
+
+    output = Project(tmp_path, {}, programs_with(*PACKAGES)).run("python", "locks.py")
+
+    seen = json.loads(output.splitlines()[-1])
+    once, single = seen["broker"]
+    assert "ONCE['settings']['url']" in once and "singleton_backend_url" in single
+    assert seen["unconfigured"] == [single]
+    assert seen["redis"] == seen["unused"] == []

@@ -70,6 +70,19 @@ TASK_DIFFERENCES: list[tuple[Callable[[Task], Any], str]] = [
     (lambda task: task.serializer != "json", "arguments that aren't JSON can't be edited in the admin"),
 ]
 UNLOCKING_HOOKS = {"__call__", "after_return", "on_failure", "on_success"}
+# For each package that keeps locks: its setting, and functions that return a task's URL and its client.
+LOCK_STORES: dict[str, tuple[str, Callable[[Task], Any], Callable[[Task], Any]]] = {
+    "celery-once": (
+        "ONCE['settings']['url']",
+        lambda task: task.once_config["settings"]["url"],
+        lambda task: task.once_backend,
+    ),
+    "celery-singleton": (
+        "singleton_backend_url",
+        lambda task: task.singleton_config.backend_url,
+        lambda task: task.singleton_backend,
+    ),
+}
 
 MISSING_PRIVILEGES_SQL = """
 SELECT privilege FROM unnest(ARRAY['SELECT', 'INSERT', 'DELETE']) AS privilege
@@ -90,6 +103,7 @@ def list_differences(databases: Sequence[str] | None = None, **kwargs: Any) -> l
     found = [*_broker(app, options), *_settings(app), *_tasks(tasks), *_unable_tasks(app, tasks, options)]
     found += [*_locks(app, tasks), *_progress(app, tasks), *_signals(options), *_bootsteps(app), *_commands()]
     found += [*_serializers(app, tasks), *_payloads(app, options), *_priorities(app, options, databases or ())]
+    found += _lock_stores(tasks)
     if is_broker(app) and options.schedules:
         found += _schedules(app, options)
     return [message for message in found if message not in reported]
@@ -227,6 +241,31 @@ def _locks(app: Celery, tasks: dict[str, Task]) -> Iterator[CheckMessage]:
             hint="If it does, set pgqueue_transactional = False on the class or in task_annotations, otherwise True.",
             id=f"{PREFIX}.W010",
         )
+
+
+def _lock_stores(tasks: dict[str, Task]) -> Iterator[CheckMessage]:
+    for package, (setting, url_of, client_of) in LOCK_STORES.items():
+        if names := [name for name, task in tasks.items() if _fails_on_our_url(task, url_of, client_of)]:
+            yield Error(
+                f"{_listed(names)} can't be sent: {package} looks for Redis at 'pgqueue://', because Celery's setting "
+                f"{setting} has no URL of its own.",
+                hint="Set it to the URL of your Redis server, which these locks still need.",
+                id=f"{PREFIX}.E008",
+            )
+
+
+def _fails_on_our_url(task: Task, url_of: Callable[[Task], Any], client_of: Callable[[Task], Any]) -> bool:
+    """A backend other than Redis may ignore the URL, so try to create the client. That takes no lock."""
+    try:
+        url = str(url_of(task))
+    except (AttributeError, KeyError, TypeError):  # The task doesn't use this package, or has no URL.
+        return False
+    if url.startswith("pgqueue:"):
+        try:
+            client_of(task)
+        except Exception:
+            return True
+    return False
 
 
 def _progress(app: Celery, tasks: dict[str, Task]) -> Iterator[CheckMessage]:
