@@ -12,6 +12,7 @@ from functools import lru_cache
 from itertools import zip_longest
 from typing import Any
 
+import django
 from django.utils.translation import gettext
 from django.views.debug import SafeExceptionReporterFilter, get_default_exception_reporter_filter
 from django.views.decorators import debug
@@ -152,3 +153,26 @@ def wrapped_functions(function: Callable[..., Any] | None) -> Iterator[Callable[
             return
         yield function
         function = getattr(function, "__wrapped__", None)
+
+
+def incompatibility() -> str | None:
+    """Return a message for the operator if masking fails. It reads Django's internals, which any release may change."""
+    try:
+        if _masks_sample_calls("value") and _masks_sample_calls():
+            return None
+        effect = "the admin and the commands show arguments that @sensitive_variables should hide"
+    except Exception as error:
+        effect = f"masking raises {error!r}"
+    return f"This version of django_pgqueue can't mask secrets with Django {django.get_version()}: {effect}."
+
+
+def _masks_sample_calls(*variables: str) -> bool:
+    """Django records the *variables* of sync and async functions in different ways."""
+
+    @debug.sensitive_variables(*variables)
+    def sample(value: str) -> None: ...
+
+    @debug.sensitive_variables(*variables)
+    async def async_sample(value: str) -> None: ...
+
+    return all(Masker(function).mask_argument("secret", "value") == MASK for function in (sample, async_sample))

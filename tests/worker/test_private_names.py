@@ -1,16 +1,20 @@
 """A package that has lost a private name stops workers with a clear message, and nothing else."""
 
+import inspect
 import os
 import subprocess
 import sys
 from importlib.metadata import version
+from types import ModuleType
 
 import psycopg
 import pytest
 from asgiref import sync
 from django.core.management import CommandError, call_command
 from django.db.backends.base.base import BaseDatabaseWrapper
+from django.views.decorators import debug
 
+from django_pgqueue.core import masking
 from django_pgqueue.worker import private_names
 from tests.support.app import tasks
 from tests.support.documents import ROOT
@@ -50,6 +54,28 @@ def test_doctor_reports_it_before_a_deploy(monkeypatch, capsys, flags):
         call_command("pgqueue", "doctor", *flags)
 
     assert capsys.readouterr().out.startswith("ERROR    This version of django_pgqueue can't run jobs with asgiref")
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        ("sensitive_variables_wrapper", "hiding_wrapper"),
+        ("coroutine_functions_to_sensitive_variables", "hidden_by_function"),
+        ("{file_path}:", "{file_path}@"),
+        ("__ALL__", "*"),
+    ],
+)
+def test_doctor_reports_a_change_of_django_that_breaks_masking(monkeypatch, capsys, old, new):
+    assert masking.incompatibility() is None
+    changed = ModuleType("debug")
+    exec(inspect.getsource(debug).replace(old, new), vars(changed))
+    monkeypatch.setattr(masking, "debug", changed)
+
+    with pytest.raises(SystemExit, match="1"):
+        call_command("pgqueue", "doctor", "--tasks")
+
+    assert capsys.readouterr().out.startswith("ERROR    This version of django_pgqueue can't mask")
 
 
 WITHOUT_NAMES = """

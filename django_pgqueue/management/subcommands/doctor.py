@@ -2,6 +2,7 @@
 
 from typing import Any
 
+from django_pgqueue.core import masking
 from django_pgqueue.core.text import escape_line
 from django_pgqueue.monitoring.doctor import examine, examine_tasks
 from django_pgqueue.problems.problem import Problem, Severity
@@ -24,6 +25,9 @@ def add_subcommands(subparsers: Any) -> None:
 def doctor(command: Invocation) -> None:
     database = command.backend.database
     found = examine_tasks(database) if command.options["tasks"] else examine(database)
+    if message := masking.incompatibility():
+        remedy = "Upgrade django_pgqueue, or install an earlier version of Django."
+        found.insert(0, Problem("incompatible_package", Severity.ERROR, message, remedy))
     if message := private_names.incompatibility():
         found.insert(0, Problem("incompatible_package", Severity.ERROR, message, "Workers refuse to start until then."))
     rows = [
