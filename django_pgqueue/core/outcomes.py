@@ -48,6 +48,8 @@ MAX_SNOOZES = 1_000  # per job, since it was enqueued or requeued
 UNAVAILABLE_SECONDS = 1.0  # the minimum delay after a task raised Unavailable
 MAX_UNKNOWN_TASKS = 100  # how many unknown tasks a process warns about, once each
 
+EXIT_NOTE = "sys.exit() in a task is a failure, even with status 0, because it may have cut the work short."
+
 
 class _ClaimFields(NamedTuple):
     job_id: int
@@ -344,6 +346,8 @@ def outcome_for_error(
     decision = type(error) if interrupted_for or isinstance(error, DECISIONS) else _mapped_class(error, options)
     if issubclass(decision, Cancel):
         return Cancelled(job.claim, record)
+    if isinstance(error, SystemExit):
+        record = _with_exit_note(record)
     if not issubclass(decision, Fail | Snooze) and job.attempts < job.max_attempts:
         delay = default_delay(job.attempts) if mistake else _retry_seconds(job, error, rule, task_result)
         if delay is not None:
@@ -373,6 +377,16 @@ def _record_of_member(member: BaseException, group: BaseException) -> ErrorRecor
     if f"{type(member).__name__}: {record.message}".removesuffix(": ") not in text:  # it shows only the first members
         text = errors.truncate(f"{text}\n{record.traceback}", errors.MAX_TRACEBACK_CHARS)
     return replace(record, traceback=text)
+
+
+def _with_exit_note(record: ErrorRecord) -> ErrorRecord:
+    """The traceback gets the note too, because Django's ``TaskError`` has no message."""
+    message = f"{record.message} ({EXIT_NOTE})" if record.message else EXIT_NOTE
+    return replace(
+        record,
+        message=errors.truncate(message, MAX_MESSAGE_CHARS),
+        traceback=errors.truncate(f"{record.traceback}{EXIT_NOTE}\n", MAX_TRACEBACK_CHARS),
+    )
 
 
 def _mapped_class(error: BaseException, options: TaskOptions) -> type[BaseException]:

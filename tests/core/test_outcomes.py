@@ -154,3 +154,22 @@ def test_a_real_error_is_recorded_among_any_number_of_decisions():
 
 def test_a_task_may_list_the_group_itself():
     assert isinstance(outcome_of_group([OSError()], TaskOptions(fail_on=(ExceptionGroup,))), Failed)
+
+
+@pytest.mark.parametrize(
+    ("args", "start"), [((), "sys.exit()"), ((0,), "0 (sys.exit()"), (("No.",), "No. (sys.exit()")]
+)
+@pytest.mark.parametrize("attempts", [1, 3])
+def test_the_error_of_an_exit_says_why_it_is_a_failure(args, start, attempts):
+    error = SystemExit(*args)
+    plain = ErrorRecord.of(error)
+
+    record = outcome(error, JOB._replace(attempts=attempts)).error
+
+    assert record.message.startswith(f"{start} in a task is a failure, even with status 0")
+    assert record.traceback.startswith(f"{plain.traceback}sys.exit() in a task is a failure")
+    assert (record.class_path, record.fingerprint) == (plain.class_path, plain.fingerprint)
+
+
+def test_an_exit_that_cancels_its_job_is_not_called_a_failure():
+    assert outcome(SystemExit(0), cancel_on=(SystemExit,)).error.message == "0"

@@ -166,7 +166,8 @@ class TestMisbehavingTasks:
 
         assert start_worker("--burst", "--concurrency", "1").wait() == 0
 
-        assert row(int(exiting.id), "status", "last_error") == ("failed", "SystemExit: 7")
+        status, error = row(int(exiting.id), "status", "last_error")
+        assert status == "failed" and error.startswith("SystemExit: 7 (sys.exit() in a task is a failure")
         assert Mark.objects.get().note == "after it"
 
     def test_a_task_that_ends_the_process_with_0_does_not_end_a_burst(self, start_worker):
