@@ -140,8 +140,7 @@ class Supervisor:
         self._supervising_since = clock.now()
         while True:
             if self._should_stop() and self._stop_by is None:
-                text = "Stopping: no more jobs will be claimed, and running jobs have %g s to finish."
-                logger.info(text, self._config.grace)
+                self._log_stop()
                 self._begin_stop()
             if self._signals.count > 1:
                 return self._force_stop()
@@ -276,6 +275,12 @@ class Supervisor:
 
     def _should_stop(self) -> bool:
         return self._signals.count > 0 or clock.now() >= self._claim_until
+
+    def _log_stop(self) -> None:
+        logger.info("Stopping: no more jobs will be claimed, and running jobs have %g s to finish.", self._config.grace)
+        running = sum(held.started for child in self._children.live() for held in child.held())
+        if running and self._signals.count == 1:  # After --max-time, the next signal would only be the first.
+            logger.info("Waiting for %d running job(s). A second Ctrl-C or SIGTERM interrupts them now.", running)
 
     def _begin_stop(self) -> None:
         self._stop_by = clock.now() + self._config.grace

@@ -42,6 +42,10 @@ def wait_for_mark(note):
     wait_until(lambda: Mark.objects.filter(note=note).exists(), f"mark {note!r}")
 
 
+def returned_message(result):
+    return f"Job {result.id} ({result.task.module_path}) was interrupted and returned to the queue."
+
+
 def nothing_was_claimed():
     return not Job.objects.exclude(status="pending", attempts=0, claim_version=0).exists()
 
@@ -118,6 +122,7 @@ class TestIdle:
         assert worker.wait() == 0
         assert not any(is_alive(child) for child in children)
         assert not Worker.objects.exists()
+        assert "Ctrl-C" not in worker.log
 
     @pytest.mark.slow
     def test_ten_idle_workers_stop_cleanly(self, start_worker):
@@ -185,6 +190,22 @@ class TestRunning:
         assert not any(is_alive(child) for child in children)
         assert row(int(stuck.id), "status", "attempts") == ("pending", 0)
         assert set(JobAttempt.objects.values_list("outcome", "counted")) == {("released", False)}
+        assert worker.log.count(returned_message(stuck)) == 1
+
+    def test_ctrl_c_explains_the_wait_and_names_each_returned_job(self, start_worker):
+        """The child returns the job that it can interrupt, and the supervisor returns the other."""
+        with barrier(24):
+            jobs = [be_stuck.enqueue("stuck"), mark_and_wait_for.enqueue("querying", 24)]
+            worker = start_worker("--grace", "0").wait_ready()
+            wait_for_mark("stuck")
+            wait_for_mark("querying")
+
+            os.killpg(worker.pid, signal.SIGINT)
+
+            assert worker.wait() == 0
+        assert "Waiting for 2 running job(s). A second Ctrl-C or SIGTERM" in worker.log
+        assert [worker.log.count(returned_message(job)) for job in jobs] == [1, 1]
+        assert set(Job.objects.values_list("status", "attempts")) == {("pending", 0)}
 
     def test_repeated_deployments_cost_a_long_job_no_attempts(self, start_worker):
         """Each worker is stopped while it runs the job, which is allowed only one attempt."""
