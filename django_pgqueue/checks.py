@@ -39,7 +39,7 @@ from django.db import connections, router
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.utils.connection import ConnectionDoesNotExist
 
-from .core.backends import ConfiguredBackend, backends_in, our_backends
+from .core.backends import ConfiguredBackend, backends_in, engine_hint, our_backends
 from .core.conf import MAX_QUEUE_NAME_LENGTH, Options, Reuse, ignored_keys, is_queue_name, problems, tenant_apps
 from .db.base import may_reach_standby
 from .db.client.connection import Session
@@ -138,8 +138,8 @@ def _check_database(where: str, alias: str) -> list[CheckMessage]:
         return [
             Error(
                 f"{where}: the database {alias!r} is {connection.display_name}; jobs need PostgreSQL.",
-                hint="Set OPTIONS['DATABASE'], or route the app django_pgqueue to a PostgreSQL database. For tests "
-                f"that store no jobs, add '{PREFIX}.E003' to SILENCED_SYSTEM_CHECKS.",
+                hint=f"{engine_hint(alias)} For tests that store no jobs, add '{PREFIX}.E003' to "
+                "SILENCED_SYSTEM_CHECKS.",
                 id=f"{PREFIX}.E003",
             )
         ]

@@ -26,6 +26,7 @@ from . import registry
 from .compat import Task
 from .core import cron
 from .core.annotations import expects_date
+from .core.backends import backend_hint
 from .core.conf import MAX_TASK_PATH_LENGTH
 from .core.errors import storable_text
 from .core.parsing import Duration, parse_choice, parse_duration, parse_time_zone
@@ -369,7 +370,7 @@ def job_columns(
     """
     backend: Any = task.get_backend()
     if not hasattr(backend, "jobs"):
-        raise ValueError(f"{task.module_path} does not use PgQueueBackend.")
+        raise ValueError(f"{task.module_path} does not use PgQueueBackend. {backend_hint(task.backend)}")
     call = scheduled_call(task, args, kwargs, tick_argument)
     return {"keys": None, **_job_columns(task, call, backend.settings.max_attempts)}
 

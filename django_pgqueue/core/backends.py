@@ -66,3 +66,19 @@ def backends_in(database: str) -> list[ConfiguredBackend]:
 def valid_backends_in(database: str) -> list[ConfiguredBackend]:
     """Like `backends_in`, but without those whose options are invalid, which the system checks report."""
     return [backend for backend in backends_in(database) if not problems(backend.options)]
+
+
+def backend_hint(alias: str, option: str = "backend=...") -> str:
+    """Return the remedy for a caller that needs a `PgQueueBackend`, and has found none under *alias*."""
+    if aliases := sorted(backend.alias for backend in our_backends()):
+        return f"Choose one of these backends with {option}: {', '.join(aliases)}."
+    setting = {alias: {"BACKEND": "django_pgqueue.PgQueueBackend"}}
+    return f"In your settings, set TASKS = {setting}."
+
+
+def engine_hint(database: str) -> str:
+    """Return the remedy for a jobs *database* that isn't PostgreSQL."""
+    return (
+        f"Set DATABASES[{database!r}]['ENGINE'] to 'django.db.backends.postgresql', with the NAME of a PostgreSQL "
+        "database. To keep the jobs in another database, name its alias in the backend's OPTIONS['DATABASE']."
+    )

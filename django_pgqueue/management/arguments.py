@@ -10,7 +10,7 @@ from django.db import connections
 
 from django_pgqueue.backend import PgQueueBackend
 from django_pgqueue.compat import task_backends
-from django_pgqueue.core.backends import our_backends
+from django_pgqueue.core.backends import backend_hint, engine_hint, our_backends
 from django_pgqueue.core.parsing import did_you_mean, parse_queue_names
 
 T = TypeVar("T")
@@ -61,10 +61,13 @@ def as_list(value: str | Iterable[str] | None) -> list[str]:
 def get_backend(alias: str) -> PgQueueBackend:
     """Return the backend *alias*. Raises ``CommandError`` if it is not a correctly configured PgQueueBackend."""
     if alias not in task_backends:
-        raise CommandError(f"There is no backend {alias!r} in TASKS. Choices are: {', '.join(sorted(task_backends))}.")
+        raise CommandError(f"There is no backend {alias!r} in TASKS. {backend_hint(alias, '--backend')}")
     backend = task_backends[alias]
     if not isinstance(backend, PgQueueBackend):
-        raise CommandError(f"TASKS[{alias!r}] is {type(backend).__name__}; this command needs PgQueueBackend.")
+        raise CommandError(
+            f"TASKS[{alias!r}] is {type(backend).__name__}; this command needs PgQueueBackend. "
+            f"{backend_hint(alias, '--backend')}"
+        )
     try:
         for each in (backend, *our_backends()):
             each.settings  # noqa: B018 (validates the options, as the system checks do)
@@ -73,6 +76,14 @@ def get_backend(alias: str) -> PgQueueBackend:
     if backend.database not in connections.settings:
         raise CommandError(f"TASKS[{alias!r}]['OPTIONS']['DATABASE']: {backend.database!r} is not in DATABASES.")
     return backend
+
+
+def unsupported_database(alias: str) -> str | None:
+    """Return a message if the database *alias* isn't PostgreSQL, for commands that run without the system checks."""
+    connection = connections[alias]
+    if connection.vendor == "postgresql":
+        return None
+    return f"The database {alias!r} is {connection.display_name}; jobs need PostgreSQL. {engine_hint(alias)}"
 
 
 def served_queue_names(backend: PgQueueBackend, values: str | Iterable[str] | None) -> list[str]:

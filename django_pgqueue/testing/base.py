@@ -9,6 +9,7 @@ from django.utils.asyncio import async_unsafe
 
 from django_pgqueue.backend import PgQueueBackend
 from django_pgqueue.compat import task_backends
+from django_pgqueue.core.backends import backend_hint
 
 F = TypeVar("F", bound=Callable[..., Any])
 P = ParamSpec("P")
@@ -19,7 +20,9 @@ def get_backend(alias: str, helper: str) -> PgQueueBackend:
     """Return the backend with this *alias*. Raise ``TypeError``, naming the *helper*, if it isn't ours."""
     backend = task_backends[alias]
     if not isinstance(backend, PgQueueBackend):
-        raise TypeError(f"{helper}() needs a PgQueueBackend; TASKS[{alias!r}] is {type(backend).__name__}.")
+        raise TypeError(
+            f"{helper}() needs a PgQueueBackend; TASKS[{alias!r}] is {type(backend).__name__}. {backend_hint(alias)}"
+        )
     return backend
 
 

@@ -9,7 +9,7 @@ from django.db import Error
 from django_pgqueue.core.text import escape_line
 from django_pgqueue.db.client.reconnect import describe, migrate_command
 
-from ..arguments import get_backend
+from ..arguments import get_backend, unsupported_database
 from ..subcommands import (
     actions,
     doctor,
@@ -67,6 +67,6 @@ class Command(BaseCommand):
         except Error as error:
             cause = error.__cause__
             if not isinstance(cause, psycopg.Error):
-                raise CommandError(escape_line(str(error))) from error
+                raise CommandError(unsupported_database(backend.database) or escape_line(str(error))) from error
             cause.add_note(migrate_command(backend.database))
             raise CommandError(escape_line(describe(cause))) from error

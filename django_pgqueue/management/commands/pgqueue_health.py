@@ -10,7 +10,7 @@ from django_pgqueue.core.parsing import parse_duration
 from django_pgqueue.core.text import encodable, escape_line, escaped_json
 from django_pgqueue.monitoring import health
 
-from ..arguments import add_option, check_queues, get_backend, parsed_by, served_queue_names
+from ..arguments import add_option, check_queues, get_backend, parsed_by, served_queue_names, unsupported_database
 
 
 class Command(BaseCommand):
@@ -59,7 +59,10 @@ class Command(BaseCommand):
             hostname=socket.gethostname() if options["this_host"] else None,
             max_wait=options["max_wait"],
         )
-        checks = health.run_checks(scope)
+        if message := unsupported_database(backend.database):
+            checks = [health.Check("database", ok=False, message=message)]
+        else:
+            checks = health.run_checks(scope)
         is_healthy = all(check.ok for check in checks)
         if options["json"]:
             document = {"ok": is_healthy, "checks": [check._asdict() for check in checks]}

@@ -12,7 +12,7 @@ from contextlib import ExitStack, closing, nullcontext
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from django.core.management.base import BaseCommand, CommandError, CommandParser
+from django.core.management.base import BaseCommand, CommandError, CommandParser, DjangoHelpFormatter
 from django.db import connections
 
 from django_pgqueue.backend import PgQueueBackend
@@ -31,7 +31,16 @@ from django_pgqueue.worker.supervisor.supervisor import Supervisor
 from django_pgqueue.worker.system import unix
 
 from .. import probes, reloader
-from ..arguments import UsageError, add_option, check_queues, get_backend, parsed_by, pattern_hint, served_queue_names
+from ..arguments import (
+    UsageError,
+    add_option,
+    check_queues,
+    get_backend,
+    parsed_by,
+    pattern_hint,
+    served_queue_names,
+    unsupported_database,
+)
 
 if TYPE_CHECKING:
     from django_pgqueue.worker.early_fork import EarlyFork
@@ -61,6 +70,10 @@ MAX_PROCESSES = 1_000
 RELOAD_GRACE_SECONDS = 1.0  # a reload waits for it
 
 
+class _HelpFormatter(DjangoHelpFormatter, argparse.RawDescriptionHelpFormatter):
+    """Lists the flags that all commands share last, and keeps the layout of the examples."""
+
+
 class Command(BaseCommand):
     help = "Start a worker that runs background jobs."
     requires_migrations_checks = False  # a worker waits for missing tables
@@ -84,7 +97,7 @@ class Command(BaseCommand):
         parser = super().create_parser(prog_name, subcommand, **kwargs)
         # Set here because django-configurations' create_parser() takes no kwargs.
         parser.epilog = EXAMPLES.format(name=subcommand, gap=" " * len(subcommand))
-        parser.formatter_class = argparse.RawDescriptionHelpFormatter
+        parser.formatter_class = _HelpFormatter
         for action in parser._actions:
             if action.dest == "skip_checks":  # call_command() sets that option by default, which must not count.
                 action.dest = "skip_imports"
@@ -233,6 +246,8 @@ class Command(BaseCommand):
         if is_running_tests():
             _run_in_this_process(config)
             return
+        if message := unsupported_database(config.database):
+            raise CommandError(message)
         project = launch.Project.current(is_command_line=self._is_command_line)
         if not (project.has_settings_module or project.command):
             raise CommandError(
