@@ -25,6 +25,7 @@ from datetime import datetime
 from importlib import import_module
 from importlib.util import resolve_name
 from pathlib import Path
+from types import FunctionType
 from typing import Protocol, cast
 
 from django.apps import AppConfig, apps
@@ -136,10 +137,9 @@ def _explain_not_a_task(candidate: object) -> str:
     if candidate is None:
         return "does not exist: its module has no such task."
     kind = type(candidate)
-    return (
-        f"is a {kind.__name__} of {kind.__module__}. Decorate the function with @task of "
-        f"{Task.__module__.rpartition('.')[0]} or of django_pgqueue."
-    )
+    found = "plain function" if kind is FunctionType else f"{kind.__name__} of {kind.__module__}"
+    framework = Task.__module__.rpartition(".")[0]
+    return f"is a {found}. Decorate the function with @task of {framework} or of django_pgqueue."
 
 
 def _is_in_installed_app(module_name: str) -> bool:
@@ -182,14 +182,16 @@ def check_reachable(task: Task) -> None:
     try:
         known = find(task.module_path)
     except UnknownTask as error:
-        raise InvalidTask(f"No worker could run this task: {error}{_installed_apps_hint(task.module_path)}") from error
+        raise InvalidTask(f"No worker could run this task: {error}{_unreachable_hint(task.module_path)}") from error
     if known.func is not task.func:
         raise InvalidTask(f"No worker could run this task: {task.module_path!r} now refers to a different task.")
 
 
-def _installed_apps_hint(task_path: str) -> str:
-    """Suggest an entry for INSTALLED_APPS if *task_path* belongs to no app."""
-    module_name = task_path.rpartition(".")[0]
+def _unreachable_hint(task_path: str) -> str:
+    """Suggest a remedy. An entry in INSTALLED_APPS helps only if the module has a task under that name."""
+    module_name, _, name = task_path.rpartition(".")
+    if not isinstance(getattr(sys.modules.get(module_name), name, None), Task):
+        return " If you can't decorate the function where it is defined, call it from a task of your own."
     if _is_in_installed_app(module_name) or module_name == "__main__":
         return ""
     before, is_in_tasks, _ = f"{module_name}.".partition(".tasks.")

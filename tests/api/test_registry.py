@@ -1,10 +1,16 @@
 """Resolving stored task paths, which is restricted to the packages of installed apps."""
 
+import shutil
 import sys
 from importlib import import_module
+from pathlib import Path
 
 import pytest
+from django.contrib.auth.models import Group, update_last_login
+from django.core.mail import send_mail
+from django.views.decorators.debug import sensitive_variables
 
+import django_pgqueue
 from django_pgqueue import registry
 from django_pgqueue.compat import InvalidTask
 from django_pgqueue.compat import Task as FrameworkTask
@@ -111,8 +117,19 @@ class Task:
     module_path, func = "tests.support.app.tasks.foreign", tasks.add.func
 
 
-@pytest.mark.parametrize("foreign", [Task(), tasks.add.func], ids=["task", "function"])
-def test_non_task_error_suggests_decorator(monkeypatch, foreign):
+@pytest.mark.parametrize(
+    "function",
+    [send_mail, shutil.rmtree, sensitive_variables()(send_mail), Path.unlink, update_last_login, Group.natural_key],
+)
+def test_a_librarys_function_gets_the_same_advice_inside_and_outside_installed_apps(function):
+    with pytest.raises(InvalidTask, match="call it from a task of your own") as excinfo:
+        registry.check_reachable(django_pgqueue.task(function))
+
+    assert "INSTALLED_APPS" not in str(excinfo.value) and "builtins" not in str(excinfo.value)
+
+
+def test_non_task_error_suggests_decorator(monkeypatch):
+    foreign = Task()
     monkeypatch.setattr(tasks, "foreign", foreign, raising=False)
     kind = type(foreign)
 
