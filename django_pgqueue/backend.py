@@ -29,7 +29,7 @@ from .compat import (
     task_backends,
     task_enqueued,
 )
-from .core import serialization
+from .core import hints, serialization
 from .core.backends import ConfiguredBackend
 from .core.conf import MAX_QUEUE_NAME_LENGTH, MAX_TASK_PATH_LENGTH, is_queue_name
 from .core.job_result import DependencyCounts
@@ -289,7 +289,13 @@ class PgQueueBackend(ConfiguredBackend):
 
     def _normalize(self, task: Task, args: Sequence[Any], kwargs: dict[str, Any]) -> NormalizedCall:
         typed, limit = options_of(task).keeps_types, self.settings.max_json_bytes
-        return serialization.normalize_call(task.func, task.takes_context, args, kwargs, typed=typed, max_bytes=limit)
+        try:
+            return serialization.normalize_call(
+                task.func, task.takes_context, args, kwargs, typed=typed, max_bytes=limit
+            )
+        except TypeError as error:
+            hints.name_our_option(error)
+            raise
 
     def _new_job(self, task: Task, call: EncodedCall) -> NewJob:
         registry.check_reachable(task)

@@ -195,6 +195,7 @@ class Task(TaskWithOptions, Generic[P, R]):
     async def acall(self, *args: Any, **kwargs: Any) -> Any:
         return await super().acall(*self._wrap_context(args), **kwargs)
 
+    @hints.naming_our_options
     def using(
         self,
         *,
@@ -254,7 +255,7 @@ class Task(TaskWithOptions, Generic[P, R]):
                 message = (
                     f"using({name}={key!r:.80}) is a literal key, which is the same for every call. Use an f-string."
                 )
-                warnings.warn(message, RuntimeWarning, stacklevel=2)
+                warnings.warn(message, RuntimeWarning, stacklevel=3)
         return replace(self, **changes)
 
     def get_backend(self) -> BaseTaskBackend:
@@ -281,6 +282,9 @@ def _delete_attribute(task: Task, name: str) -> None:
 # Only the options are frozen, so that tests can patch a task's methods. @dataclass refuses these in the class body.
 Task.__setattr__ = _set_attribute  # type: ignore[assignment,method-assign]
 Task.__delattr__ = _delete_attribute  # type: ignore[assignment,method-assign]
+
+# Since Django 6.1, its own decorator passes the options that it doesn't know to this class.
+Task.__init__ = hints.naming_our_options(Task.__init__)  # type: ignore[method-assign]
 
 
 class _Options(TypedDict, total=False):
@@ -359,6 +363,7 @@ def task(*, takes_context: Literal[True], **options: Unpack[_Options]) -> _Conte
 def task(*, takes_context: bool, **options: Unpack[_Options]) -> Callable[[Callable[..., Any]], Task[..., Any]]: ...
 
 
+@hints.naming_our_options
 def task(
     function: Callable[..., Any] | None = None,
     /,
@@ -434,7 +439,7 @@ def task(
     """
     if isinstance(takes_context, str):
         message = f"takes_context={takes_context!r} is a string, which counts as {bool(takes_context)}."
-        warnings.warn(message, RuntimeWarning, stacklevel=2)
+        warnings.warn(message, RuntimeWarning, stacklevel=3)
 
     def decorate(func: Callable[..., Any]) -> Task:
         return Task(

@@ -13,7 +13,7 @@ from django.utils import timezone
 
 from django_pgqueue.compat import BaseTaskBackend, DummyBackend, ImmediateBackend, Task
 
-from . import serialization, typed_values
+from . import hints, serialization, typed_values
 from .serialization import NormalizedCall
 from .task_options import TaskWithOptions
 
@@ -27,7 +27,11 @@ def normalize(
 ) -> NormalizedCall:
     """Return a call of *task*. Raise for what PgQueueBackend would refuse, so that tests notice it."""
     typed = task.keeps_types and is_in_memory(backend)
-    call = serialization.normalize_call(task.func, task.takes_context, args, kwargs, typed=typed)
+    try:
+        call = serialization.normalize_call(task.func, task.takes_context, args, kwargs, typed=typed)
+    except TypeError as error:
+        hints.name_our_option(error)
+        raise
     call.encode(task.func)
     return call
 

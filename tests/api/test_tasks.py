@@ -204,7 +204,7 @@ def test_the_decorators_docstring_gives_each_option_with_its_default():
     described = dict(re.findall(r":param (\w+): (.*?)(?=\n:)", inspect.getdoc(task), re.DOTALL))
 
     assert ["function", *described] == list(inspect.signature(task).parameters)
-    for name, default in task.__kwdefaults__.items():
+    for name, default in inspect.unwrap(task).__kwdefaults__.items():
         _description, stated = described[name].split("Default:")
         assert default in (None, ()) or str(default) in stated
 
