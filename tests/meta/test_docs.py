@@ -19,7 +19,7 @@ from django_pgqueue import JobResult, aonce, once, publish
 from django_pgqueue.compat import TaskResult
 from django_pgqueue.core.conf import Options
 from django_pgqueue.core.states import AttemptOutcome, Status
-from django_pgqueue.models import Job, JobAttempt, JobQuerySet
+from django_pgqueue.models import Job, JobAttempt, JobQuerySet, Schedule
 from django_pgqueue.schedules import schedule
 from django_pgqueue.tasks import Context, Task, task
 from django_pgqueue.testing import run_jobs
@@ -222,6 +222,12 @@ def test_documented_model_attributes_exist(model):
 
     assert len(attributes) > 10
     assert [name for name in attributes if not hasattr(model, name)] == []
+
+
+def test_documented_fields_of_a_schedule_are_editable():
+    documented = column(REFERENCE / "models.md", "Schedules", "`Schedule`")
+
+    assert {Schedule._meta.get_field(name).editable for name in documented} == {True}
 
 
 def test_kinds_of_problems():
