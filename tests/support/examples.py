@@ -35,7 +35,7 @@ class Payments(types.ModuleType):
 @pytest.fixture
 def shop(request, monkeypatch, settings):
     """
-    Build a package, and its tables, from the ``# shop/...`` blocks of the test class's *document*.
+    Build a package, and its tables, from the ``# shop/...`` blocks of the test class's *document*, if it has one.
 
     The class's *given* has the name and the source of each module that the page leaves to the reader.
     """
@@ -71,6 +71,8 @@ def shop(request, monkeypatch, settings):
 def _sources(test_class):
     for name, text in getattr(test_class, "given", ()):
         yield name, text, f"{name}.py"
+    if not hasattr(test_class, "document"):
+        return
     for block in blocks(DOCS / test_class.document, "python"):
         if block.file_name:
             yield block.file_name.removeprefix("shop/").removesuffix(".py"), block.text, block.place
