@@ -25,18 +25,14 @@ CACHES = {"default": {"BACKEND": "django.core.cache.backends.filebased.FileBased
 """
 # What the page leaves to the reader. Both functions stall the first time.
 GIVEN = """
-import logging, os, time
+import os, time
 import openpyxl, pandas, pandas.io.formats.excel
-from django.core.cache import cache
-from django_pgqueue import Snooze, task
 from tests.support.app.models import Mark
-
-logger = logging.getLogger(__name__)
 
 def path_of(name):
     return f"{os.environ['FOLDER']}/{name}.xlsx"
 
-def build_report(name):
+def build(name):
     stalls = Mark.objects.get_or_create(note="stalled")[1]
     while stalls:
         time.sleep(0.01)
@@ -46,7 +42,8 @@ def synchronize(account_id):
     if Mark.objects.get_or_create(note="stalled")[1]:
         time.sleep(600)
     Mark.objects.create(note="synchronized")
-
+"""
+START = """
 @task
 def start(name, argument, options):
     globals()[name].using(**options).enqueue(argument)
@@ -57,9 +54,11 @@ def start(name, argument, options):
 def start_shop(tmp_path, start_worker):
     examples = [each.text for each in blocks(DOCS / "howto/timeouts.md", "python") if each.file_name]
     (tmp_path / "advice").mkdir()
-    (tmp_path / "advice/tasks.py").write_text(GIVEN + "".join(examples))
+    (tmp_path / "advice/tasks.py").write_text("".join(examples) + START)
+    for module in ("accounts", "reports"):
+        (tmp_path / f"advice/{module}.py").write_text(GIVEN)
     (tmp_path / "advice_settings.py").write_text(SETTINGS)
-    [packages] = programs_with("pandas", "openpyxl").parent.glob("lib/*/site-packages")
+    [packages] = programs_with("pandas", "openpyxl", "requests").parent.glob("lib/*/site-packages")
     return lambda: start_worker(
         "--grace=1",
         BACKOFF="0",

@@ -63,7 +63,7 @@ def snippets(document):
 
 
 def run_snippet(block, names):
-    exec(compile(block.text, block.place, "exec"), names)
+    exec(compile(block.text.replace("from shop.", f"from {PACKAGE}."), block.place, "exec"), names)
 
 
 def days_until(time):
@@ -84,7 +84,7 @@ class TestEnqueuing:
     given = (("models", ORDER_MODEL),)
 
     def test_each_call_creates_the_job_that_it_describes(self, shop):
-        names = {**vars(shop.tasks), "Order": shop.models.Order}
+        names = {}
 
         for block in snippets(self.document)[:4]:
             run_snippet(block, names)
@@ -99,7 +99,7 @@ class TestEnqueuing:
 
     def test_the_result_keeps_its_type(self, shop, capsys):
         enqueue, read, wait = snippets(self.document)[4:7]
-        names = dict(vars(shop.tasks))
+        names = {}
         run_snippet(enqueue, names)
 
         run_jobs()
@@ -227,6 +227,13 @@ class TestIdempotency:
         assert order.customer.points == 42
         assert shop.models.PointEntry.objects.count() == 1
 
+    def test_the_example_of_a_test_passes(self, shop):
+        run_snippet(snippets(self.document)[-1], names := {})
+
+        names["test_points_are_awarded_once"](db=None)
+
+        assert shop.models.PointEntry.objects.count() == 1
+
     def test_a_status_moves_once(self, shop, order):
         changed = run_twice(shop.tasks.pack, order.pk)
 
@@ -271,9 +278,24 @@ class TestRetries:
         assert shop.tasks.sync_stock.backoff(ValueError(), task_result) is None
 
 
+class TestPeriodicTasks:
+    document = "howto/periodic-tasks.md"
+
+    @pytest.fixture(autouse=True)
+    def _forget_schedules(self):
+        with mock.patch.dict(declared):
+            yield
+
+    def test_a_command_that_exits_fails_only_with_an_error_status(self, shop):
+        shop.tasks.call_command = mock.Mock(side_effect=[SystemExit(0), SystemExit(), SystemExit(1)])
+        shop.tasks.clear_sessions.using(max_attempts=1).enqueue_many([[], [], []])
+
+        assert [result.status for result in run_jobs()] == ["SUCCESSFUL", "SUCCESSFUL", "FAILED"]
+
+
 class TestFixingJobs:
     document = "howto/fix-jobs.md"
-    given = (("receipts", "from django_pgqueue import task\n\n@task\ndef send_receipt(order_id): ..."),)
+    given = (("tasks", "from django_pgqueue import task\n\n@task\ndef send_receipt(order_id): ..."),)
 
     @pytest.fixture(autouse=True)
     def _forget_schedules(self):
@@ -304,7 +326,7 @@ class TestFixingJobs:
 
     def test_a_held_job_gets_other_arguments_and_another_time(self, shop):
         [block] = [each for each in snippets(self.document) if "job.edit(" in each.text]
-        job = Job.objects.get(pk=shop.receipts.send_receipt.enqueue(123).id)
+        job = Job.objects.get(pk=shop.tasks.send_receipt.enqueue(123).id)
         job.hold()
 
         run_snippet(block, {"job": job})
@@ -313,11 +335,11 @@ class TestFixingJobs:
         assert (job.status, job.args) == ("held", [124])
         assert job.available_at >= job.created_at + timedelta(hours=2)
 
-    def test_a_batch_is_counted_and_cancelled_by_its_tag(self, capsys):
+    def test_a_batch_is_counted_and_cancelled_by_its_tag(self, shop, capsys):
         [block] = [each for each in snippets(self.document) if "metadata__batch" in each.text]
         tasks.refuse_order.enqueue(4)
 
-        run_snippet(block, {"Job": Job, "send_receipt": tasks.refuse_order})
+        run_snippet(block, {"Job": Job})
 
         assert f"# {capsys.readouterr().out}" in block.text
         assert Job.objects.exclude(status="cancelled").get().args == [4]
@@ -335,7 +357,7 @@ class TestRenaming:
 
 def test_logging_formatter_handles_records_with_and_without_a_job(caplog):
     settings = {}
-    for block in blocks(DOCS / "howto" / "logging.md", "python")[:2]:
+    for block in blocks(DOCS / "howto" / "logging.md", "python"):
         exec(compile(block.text, block.place, "exec"), settings)
     configurator = logging.config.DictConfigurator(settings["LOGGING"])
     formatter = configurator.configure_formatter(configurator.config["formatters"]["plain"])
