@@ -136,9 +136,10 @@ def test_it_fails_if_a_job_is_left():
 
 
 @pytest.mark.system
-def test_the_commands_on_the_page_work_and_uninstall_everything(monkeypatch):
+def test_the_commands_on_the_pages_work_and_uninstall_everything(monkeypatch):
     monkeypatch.setattr("sys.stdin", StringIO(f"{connection.settings_dict['NAME']}\n"))
-    lines = [line for block in blocks(DOCS / "operations/database.md", "sh") for line in block.text.splitlines()]
+    pages = [DOCS / "operations/pausing.md", DOCS / "operations/database.md"]
+    lines = [line for page in pages for block in blocks(page, "sh") for line in block.text.splitlines()]
     tasks.add.enqueue(1, 2)
 
     try:
@@ -153,4 +154,4 @@ def test_the_commands_on_the_page_work_and_uninstall_everything(monkeypatch):
     finally:
         call_command("migrate", verbosity=0)
 
-    assert len(lines) == 16 and left == []
+    assert len(lines) == 15 and left == []
