@@ -1,4 +1,4 @@
-# Every check on Linux is a stage of .ci/run, so that it can be repeated on any machine.
+# Every check on Linux is a stage of .ci/run, so that it can be repeated on any machine. Together they are `.ci/run all`.
 name: CI
 
 on:
@@ -29,7 +29,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stage: [lint, docs, demo, test, django60, django52, lowest, chaos, system, windows, prerelease]
+        stage: [lint, docs, demo, test, django52, django60, chaos, system, extended, versions, lowest, postgres19, windows, prerelease]
         exclude:
           # Another project's pre-release must not block a change, so only weekly and manual runs include them.
           - stage: ${{ (github.event_name == 'push' || github.event_name == 'pull_request') && 'prerelease' || '' }}

@@ -130,9 +130,9 @@ STATES = [
     was_all_pending_when_analyzed,
     was_all_running_when_analyzed,
     is_full_of_future_jobs,
-    pytest.param(has_millions_of_jobs, marks=pytest.mark.slow),
-    pytest.param(has_a_million_jobs_and_no_statistics, marks=pytest.mark.slow),
-    pytest.param(has_a_million_future_jobs_and_ten_that_are_due, marks=pytest.mark.slow),
+    pytest.param(has_millions_of_jobs, marks=[pytest.mark.slow, pytest.mark.extended]),
+    pytest.param(has_a_million_jobs_and_no_statistics, marks=[pytest.mark.slow, pytest.mark.extended]),
+    pytest.param(has_a_million_future_jobs_and_ten_that_are_due, marks=[pytest.mark.slow, pytest.mark.extended]),
 ]
 DEAD_ROWS = {state for state in STATES if getattr(state, "__name__", "").startswith("was_")} - {was_empty_when_analyzed}
 

@@ -39,6 +39,7 @@ def benchmark_databases():
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_drain_writes_json_and_cleans_up(server, tmp_path):
     output = tmp_path / "drain.json"
     arguments = ("drain", "--server", server, "--jobs", "200", "--runs", "1", "--variants", "sync-1", "--json", output)
@@ -55,6 +56,7 @@ def test_drain_writes_json_and_cleans_up(server, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_the_proxy_counts_one_round_trip_per_enqueue(server, tmp_path):
     result = run_once(server, tmp_path, "network", "enqueue")
 
@@ -62,6 +64,7 @@ def test_the_proxy_counts_one_round_trip_per_enqueue(server, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_io_counts_the_connections_of_the_plain_loop(server, tmp_path):
     result = run_once(server, tmp_path, "io", "pool")
 
@@ -69,6 +72,7 @@ def test_io_counts_the_connections_of_the_plain_loop(server, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_waiting_tasks_reach_the_http_server_without_threads(server, tmp_path, monkeypatch):
     monkeypatch.setattr(waiting, "WAIT_SECONDS", 0.1)
 
@@ -78,6 +82,7 @@ def test_waiting_tasks_reach_the_http_server_without_threads(server, tmp_path, m
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_paused_postpones_and_resumes_every_job(server, tmp_path):
     result = run_once(server, tmp_path, "paused", "limited")
 

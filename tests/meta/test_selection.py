@@ -1,6 +1,7 @@
 """pytest says so when the default markers leave out tests of a file that was named on the command line."""
 
 import os
+import re
 import subprocess
 import sys
 
@@ -62,3 +63,13 @@ def test_the_number_of_processes_follows_the_cores(pytestconfig, monkeypatch, co
     monkeypatch.setattr("os.sched_getaffinity", lambda pid: range(cores), raising=False)
 
     assert pytestconfig.hook.pytest_xdist_auto_num_workers(config=pytestconfig) == processes
+
+
+@pytest.mark.history  # An sdist lacks these files.
+def test_the_workflow_and_the_release_level_have_every_stage():
+    script, workflow = ((ROOT / path).read_text() for path in (".ci/run", ".github/workflows/ci.yml"))
+    stages = set(re.findall(r"^stage_(\w+)\(\)", script, re.M))
+    listed = " ".join(re.findall(r"^\w+_STAGES=\((.*)\)", script, re.M)).split()
+
+    assert set(re.search(r"stage: \[(.*)\]", workflow)[1].split(", ")) == stages
+    assert stages - set(listed) == {"lint", "docs", "demo", "prerelease"}
