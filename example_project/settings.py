@@ -4,7 +4,8 @@ Settings for the example shop.
 Every setting has a default, so the project runs without any setup. These environment variables override them:
 
 - ``DATABASE_URL``: by default, a private PostgreSQL server under ``.postgres``.
-- ``EMAIL_HOST`` and ``EMAIL_PORT``: by default, emails are written to files under ``.mail``.
+- ``EMAIL_HOST`` and ``EMAIL_PORT``: by default, emails end up as files in ``MAIL_DIRECTORY``, which is ``.mail``.
+  ``runshop`` sends them there through a local mail server that rejects one domain.
 - ``IMPORT_SECONDS_PER_ORDER``, ``RECEIPT_RETRY_SECONDS``, ``SALES_REPORT_SECONDS`` and ``DEBUG``.
 """
 
@@ -83,7 +84,7 @@ DATABASES = {"default": env.db_url_config(database_url)}
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 
 SALES_REPORT_SECONDS = env.int("SALES_REPORT_SECONDS", 300)
-RECEIPT_RETRY_SECONDS = env.float("RECEIPT_RETRY_SECONDS", 15.0)
+RECEIPT_RETRY_SECONDS = env.float("RECEIPT_RETRY_SECONDS", 3.0)  # Short enough to watch a job fail.
 IMPORT_SECONDS_PER_ORDER = env.float("IMPORT_SECONDS_PER_ORDER", 0.02)  # Slow enough to watch the progress bar.
 TASKS = {
     "default": {
@@ -95,7 +96,8 @@ TASKS = {
 
 email_host = env.str("EMAIL_HOST", "")
 email_port = env.int("EMAIL_PORT", 25)
-mail_directory = BASE_DIR / ".mail"
+MAIL_DIRECTORY = Path(env.str("MAIL_DIRECTORY", str(BASE_DIR / ".mail")))
+REJECTED_DOMAIN = "" if email_host else "bounce.example"  # If set, runshop starts a mail server that rejects it.
 if django.VERSION >= (6, 1):
     MAILERS = {
         "default": {
@@ -105,7 +107,7 @@ if django.VERSION >= (6, 1):
         if email_host
         else {
             "BACKEND": "django.core.mail.backends.filebased.EmailBackend",
-            "OPTIONS": {"file_path": mail_directory},
+            "OPTIONS": {"file_path": MAIL_DIRECTORY},
         },
     }
 else:
@@ -113,8 +115,8 @@ else:
     EMAIL_HOST = email_host
     EMAIL_PORT = email_port
     EMAIL_TIMEOUT = 10
-    EMAIL_FILE_PATH = mail_directory
-RECEIPT_DESTINATION = f"the mail server at {email_host}:{email_port}" if email_host else f"files in {mail_directory}"
+    EMAIL_FILE_PATH = MAIL_DIRECTORY
+RECEIPT_DESTINATION = f"the mail server at {email_host}:{email_port}" if email_host else f"files in {MAIL_DIRECTORY}"
 DEFAULT_FROM_EMAIL = "The Teapot Shop <shop@shop.example>"
 
 STATIC_URL = "static/"

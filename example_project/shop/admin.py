@@ -17,6 +17,9 @@ class OrderAdmin(admin.ModelAdmin):
     def has_add_permission(self, request: HttpRequest) -> bool:
         return False  # Only the order form enqueues a receipt.
 
+    def view_on_site(self, order: Order) -> str:
+        return reverse("order", args=[order.pk])
+
     @admin.display(description="receipt")
     def receipt(self, order: Order) -> SafeString | str:
         if not order.receipt_id:

@@ -2,6 +2,7 @@ from decimal import Decimal
 from typing import Any
 
 from django import forms
+from django.conf import settings
 
 from .models import Order
 from .payments import CARDS, GOOD_CARD
@@ -29,6 +30,8 @@ class OrderForm(forms.ModelForm):
             "email": forms.EmailInput(attrs={"autocomplete": "email"}),
             "item": forms.TextInput(attrs={"dir": "auto"}),
         }
+        if settings.REJECTED_DOMAIN:
+            help_texts = {"email": f"The mail server of “make run” rejects addresses at {settings.REJECTED_DOMAIN}."}
 
 
 class ImportedOrderForm(forms.ModelForm):

@@ -5,6 +5,7 @@ Start with `place_order`. It saves the order and enqueues its receipt in one tra
 neither is.
 """
 
+from django.conf import settings
 from django.db import transaction
 from django.http import HttpRequest, HttpResponse
 from django.shortcuts import get_object_or_404, redirect, render
@@ -37,7 +38,8 @@ def shop(request: HttpRequest) -> HttpResponse:
             status = PAYMENT_REQUIRED
         else:
             return redirect("order", order.pk)
-    return render(request, "shop/shop.html", {"form": form, "orders": Order.objects.all()[:20]}, status=status)
+    context = {"form": form, "orders": Order.objects.all()[:20], "rejected_domain": settings.REJECTED_DOMAIN}
+    return render(request, "shop/shop.html", context, status=status)
 
 
 def place_order(order: Order, card: str) -> Order:

@@ -16,6 +16,7 @@ import pytest
 from django.db import connection
 from psycopg import sql
 
+from example_project.shop.demo.mail_server import MailServer
 from tests.support.helpers import wait_until
 
 from ..settings import ROOT, database_url
@@ -41,13 +42,63 @@ def test_order_is_placed_and_staff_hold_its_receipt(shop, open_page):
     expect(page.get_by_text("The receipt is waiting for a worker.")).to_be_visible()
     order_url = page.url
 
-    page.get_by_role("link", name="Admin").click()
+    page.get_by_role("link", name="Admin", exact=True).click()
     log_in(page)
     page.goto(order_url)
     page.get_by_role("link", name=re.compile("Job .* in the admin")).click()
     page.get_by_role("button", name="Hold").click()
 
     expect(page.locator(".messagelist")).to_have_text(re.compile("is held"))
+
+
+def test_visitor_causes_a_dead_letter_corrects_the_address_and_requeues_it(whole_shop, open_page, tmp_path):
+    (earlier_mail := tmp_path / "0001.eml").write_text("From an earlier run")
+    page = open_page(whole_shop)
+    page.goto("/")
+    domain = page.locator("#id_email_helptext").inner_text().split()[-1].rstrip(".")
+    expect(page.get_by_role("list", name="Try a failing job")).to_contain_text(f"ada@{domain}")
+
+    page.get_by_label("Name").fill("Ada")
+    page.get_by_label("E-mail").fill(f"ada@{domain}")
+    page.get_by_role("button", name="Place order").click()
+    status = page.get_by_role("status")
+    expect(status).to_contain_text("after 3 attempts. Its job is now a dead letter.")
+    expect(status.get_by_role("listitem")).to_have_text(["Failed with smtplib.SMTPRecipientsRefused"] * 3)
+    expect(page.get_by_role("link", name=re.compile("Job .* in the admin"))).to_be_visible()
+    assert violations(page) == []
+    other_window = open_page(whole_shop)
+    other_window.goto(page.url)
+
+    page.get_by_role("link", name="Order 1 in the admin").click()
+    log_in(page, "demo", "demo")
+    page.get_by_label("E-mail").fill("ada@anywhere.example")
+    page.get_by_role("button", name="Save and continue editing").click()
+    expect(page.locator(".messagelist")).to_contain_text("was changed")
+    page.get_by_role("link", name="View on site").click()
+    page.get_by_role("link", name=re.compile("Job .* in the admin")).click()
+    expect(page.locator("#pgqueue-latest")).to_contain_text(f"Unknown domain {domain}")
+    page.get_by_role("button", name="Requeue", exact=True).click()
+
+    expect(other_window.get_by_role("status")).to_contain_text("The receipt was sent at")
+    expect(other_window.get_by_text("ada@anywhere.example")).to_be_visible()
+    [mail] = set(tmp_path.glob("*.eml")) - {earlier_mail}
+    assert "To: Ada <ada@anywhere.example>" in mail.read_text()
+
+
+def test_own_mail_server_replaces_that_of_the_shop(database_parameters, open_page, tmp_path):
+    with MailServer(tmp_path / "own", "other.example") as server, new_database(database_parameters, "own_mail") as url:
+        variables = environment(url) | {"EMAIL_HOST": server.host, "EMAIL_PORT": str(server.port)}
+        with serving(variables, tmp_path / "shop.log", "runshop") as address:
+            page = open_page(address)
+            page.goto("/")
+            expect(page.get_by_text("bounce.example")).to_have_count(0)
+
+            page.get_by_label("Name").fill("Ada")
+            page.get_by_label("E-mail").fill("ada@bounce.example")
+            page.get_by_role("button", name="Place order").click()
+
+            expect(page.get_by_role("status")).to_contain_text("The receipt was sent at")
+            assert "ada@bounce.example" in (tmp_path / "own/0001.eml").read_text()
 
 
 def test_declined_card_leaves_no_order(shop, open_page):
@@ -149,9 +200,9 @@ def test_import_names_the_lines_with_problems(shop, open_page):
         expect(page.locator(".errorlist")).to_contain_text(message)
 
 
-def log_in(page):
-    page.get_by_label("Username").fill("admin")
-    page.get_by_label("Password").fill("password")
+def log_in(page, username="admin", password="password"):
+    page.get_by_label("Username").fill(username)
+    page.get_by_label("Password").fill(password)
     page.get_by_role("button", name="Log in").click()
 
 
@@ -165,28 +216,56 @@ def imported(database):
 
 
 @pytest.fixture(scope="module")
-def shop_url(django_db_setup, django_db_blocker):
-    """Create a database for the shop; return its URL."""
-    name = f"shop_{os.getpid()}"
+def database_parameters(django_db_setup, django_db_blocker):
     with django_db_blocker.unblock():
         parameters = {**connection.get_connection_params(), "autocommit": True}
-    parameters = {key: value for key, value in parameters.items() if key not in ("context", "cursor_factory")}
-    with psycopg.connect(**parameters) as server:
-        server.execute(sql.SQL("CREATE DATABASE {}").format(sql.Identifier(name)))
-        yield urlsplit(database_url)._replace(path=f"/{name}").geturl()
-        server.execute(sql.SQL("DROP DATABASE {} WITH (FORCE)").format(sql.Identifier(name)))
+    return {key: value for key, value in parameters.items() if key not in ("context", "cursor_factory")}
+
+
+@pytest.fixture(scope="module")
+def shop_url(database_parameters):
+    with new_database(database_parameters, "shop") as url:
+        yield url
 
 
 @pytest.fixture(scope="module")
 def shop(shop_url, tmp_path_factory):
     """Run the shop's web server; return its address."""
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        address = f"127.0.0.1:{free.getsockname()[1]}"
     log = tmp_path_factory.mktemp("shop") / "server.log"
     manage(environment(shop_url), "migrate", "--verbosity=0")
     manage(environment(shop_url), "createsuperuser", "--noinput", "--username=admin", "--email=admin@shop.example")
-    with running(environment(shop_url), log, "runserver", "--noreload", address) as process:
+    with serving(environment(shop_url), log, "runserver", "--noreload") as address:
+        yield address
+
+
+@pytest.fixture
+def whole_shop(database_parameters, tmp_path):
+    """Run the command of ``make run`` on an empty database, with its emails in *tmp_path*; return its address."""
+    with new_database(database_parameters, "whole_shop") as url:
+        variables = environment(url) | {"MAIL_DIRECTORY": str(tmp_path)}
+        with serving(variables, tmp_path / "shop.log", "runshop") as address:
+            yield address
+
+
+@contextmanager
+def new_database(parameters, prefix):
+    """Create a database; yield its URL."""
+    name = f"{prefix}_{os.getpid()}"
+    with psycopg.connect(**parameters) as server:
+        server.execute(sql.SQL("CREATE DATABASE {}").format(sql.Identifier(name)))
+        try:
+            yield urlsplit(database_url)._replace(path=f"/{name}").geturl()
+        finally:
+            server.execute(sql.SQL("DROP DATABASE {} WITH (FORCE)").format(sql.Identifier(name)))
+
+
+@contextmanager
+def serving(environment, log, *arguments):
+    """Run a command that serves the shop on a free port; yield its address."""
+    with socket.socket() as free:
+        free.bind(("127.0.0.1", 0))
+        address = f"127.0.0.1:{free.getsockname()[1]}"
+    with running(environment, log, *arguments, address) as process:
         wait_until(lambda: process.poll() is not None or answers(f"http://{address}/"), "the shop")
         assert process.poll() is None, log.read_text()
         yield f"http://{address}"
@@ -198,6 +277,7 @@ def environment(url):
         "DATABASE_URL": url,
         "DJANGO_SETTINGS_MODULE": "settings",
         "DJANGO_SUPERUSER_PASSWORD": "password",
+        "EMAIL_HOST": "",
         "IMPORT_SECONDS_PER_ORDER": "0",
     }
 

@@ -1,4 +1,4 @@
-"""A local SMTP server for the demo. It accepts a single domain and writes each email to a file."""
+"""A local SMTP server for ``demo`` and ``runshop``. It rejects one domain and writes all other emails to files."""
 
 import asyncio
 import socket
@@ -16,20 +16,21 @@ class MailServer:
     """
     Context manager that serves SMTP on a free port, in a thread.
 
-    Each email is written to *directory* (0001.eml, 0002.eml, …) before it is acknowledged. Recipients outside *domain*
-    are rejected with code 550.
+    Each email is written to *directory* (0001.eml, 0002.eml, …) before it is acknowledged. Recipients at
+    *rejected_domain* are rejected with code 550.
 
     To stall a task after its email was delivered, set `stall_order_id`. The server accepts that order's receipt, sets
     `is_stalled` and never answers QUIT. This happens only once.
     """
 
-    def __init__(self, directory: Path, domain: str) -> None:
+    def __init__(self, directory: Path, rejected_domain: str) -> None:
+        directory.mkdir(parents=True, exist_ok=True)
         self.directory = directory
-        self.domain = domain
+        self.rejected_domain = rejected_domain
         self.stall_order_id: int | None = None
         self.is_stalled = threading.Event()
         self._orders: WeakKeyDictionary[Session, int] = WeakKeyDictionary()  # The order ID of each session.
-        self._numbers = count(1)
+        self._paths = (directory / f"{number:04}.eml" for number in count(1))
         # asyncio disables Nagle's algorithm only if the protocol is explicit. With it, each email takes 40 ms longer.
         self._listener = socket.socket(socket.AF_INET, socket.SOCK_STREAM, socket.IPPROTO_TCP)
         self._listener.bind(("127.0.0.1", 0))
@@ -62,15 +63,17 @@ class MailServer:
         self, server: SMTP, session: Session, envelope: Envelope, address: str, options: list[str]
     ) -> str:
         domain = address.rpartition("@")[2]
-        if domain.lower() != self.domain:
+        if domain.lower() == self.rejected_domain:
             return f"550 5.1.2 Unknown domain {domain}"
         envelope.rcpt_tos.append(address)
         return "250 OK"
 
     async def handle_DATA(self, server: SMTP, session: Session, envelope: Envelope) -> str:
         content = envelope.original_content or b""
-        (self.directory / f"{next(self._numbers):04}.eml").write_bytes(content)
-        self._orders[session] = int(message_from_bytes(content)["X-Order"])
+        path = next(path for path in self._paths if not path.exists())  # Keep the emails of earlier runs.
+        path.write_bytes(content)
+        if order_id := message_from_bytes(content)["X-Order"]:
+            self._orders[session] = int(order_id)
         return "250 OK"
 
     async def handle_QUIT(self, server: SMTP, session: Session, envelope: Envelope) -> str:

@@ -152,7 +152,7 @@ class Demo:
         started = time.monotonic()
         self._reset()
         self._place_orders()
-        with MailServer(self.mail_directory, DOMAIN) as mail_server:
+        with MailServer(self.mail_directory, MISSPELLED_DOMAIN) as mail_server:
             environment = {
                 "EMAIL_HOST": mail_server.host,
                 "EMAIL_PORT": str(mail_server.port),
