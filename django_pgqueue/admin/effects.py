@@ -221,9 +221,6 @@ class EffectAdmin(ReadOnlyAdmin):
 
     # Display
 
-    def changelist_view(self, request: HttpRequest, extra_context: dict[str, Any] | None = None) -> HttpResponse:
-        return super().changelist_view(request, {"title": gettext("Effects"), **(extra_context or {})})
-
     def render_change_form(self, request: HttpRequest, context: dict[str, Any], *args: Any, **kwargs: Any) -> Any:
         effect = context["original"]
         held = Job.objects.using(self.database).filter(pk__in=effect.held_jobs, status=Status.HELD).order_by("pk")

@@ -97,7 +97,7 @@ class JobAdmin(JobActionsAdmin, JobColumnsAdmin):
     # Change list
 
     def changelist_view(self, request: HttpRequest, extra_context: dict[str, Any] | None = None) -> HttpResponse:
-        context = {"title": gettext("Jobs"), "pauses": paused_queues.active_pauses(self.database)}
+        context = {"pauses": paused_queues.active_pauses(self.database)}
         response = super().changelist_view(request, {**context, **(extra_context or {})})
         if (rendered := getattr(response, "context_data", None)) and "cl" in rendered:
             rendered |= paused_tasks.context(self, request)
@@ -237,7 +237,7 @@ class JobAdmin(JobActionsAdmin, JobColumnsAdmin):
             raise PermissionDenied
         causes, scanned = dead_letters.groups(connections[self.database])
         context = {
-            **self.page_context(request, gettext("Dead letters by cause")),
+            **self.page_context(request, gettext("Dead letters")),
             "groups": causes[: dead_letters.SHOWN_GROUPS],
             "groups_are_all": len(causes) <= dead_letters.SHOWN_GROUPS,
             "scanned": scanned,

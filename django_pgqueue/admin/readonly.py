@@ -4,9 +4,9 @@ from collections.abc import Callable
 from functools import partial, wraps
 from typing import Any
 
-import django
 from django.contrib import admin
 from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
+from django.contrib.admin.views.main import ChangeList
 from django.db import DatabaseError, ProgrammingError, connections, models
 from django.http import HttpRequest, HttpResponse
 from django.template.response import TemplateResponse
@@ -20,6 +20,8 @@ from django_pgqueue.db.ddl.schema import unapplied_migrations
 from django_pgqueue.models import Job
 from django_pgqueue.models.databases import jobs_database
 
+from . import navigation
+from .rendering.identifiers import unlocalize_identifiers
 from .transactions import View, is_own_action, with_atomic_requests
 
 
@@ -121,6 +123,26 @@ class ReadOnlyAdmin(admin.ModelAdmin):
         context = self.page_context(request, capfirst(self.opts.verbose_name_plural)) | {"text": text}
         return TemplateResponse(request, "admin/django_pgqueue/needs_postgresql.html", context)
 
+    def changelist_view(self, request: HttpRequest, extra_context: dict[str, Any] | None = None) -> HttpResponse:
+        context = {
+            "title": capfirst(self.opts.verbose_name_plural),
+            "pgqueue_links": navigation.links(request, self.admin_site, self),
+        }
+        return super().changelist_view(request, {**context, **(extra_context or {})})
+
+    def get_changelist_instance(self, request: HttpRequest) -> ChangeList:
+        changelist = super().get_changelist_instance(request)
+        unlocalize_identifiers(changelist)
+        if changelist.full_result_count is None and not (changelist.query or changelist.get_filters_params()):
+            # Django and themes say "1 result (Show all)" whenever these two differ.
+            changelist.full_result_count = changelist.result_count
+            changelist.show_full_result_count = True
+        return changelist
+
+    def render_change_form(self, request: HttpRequest, context: dict[str, Any], *args: Any, **kwargs: Any) -> Any:
+        context["pgqueue_links"] = navigation.links(request, self.admin_site, self)
+        return super().render_change_form(request, context, *args, **kwargs)
+
     def page_context(self, request: HttpRequest, title: Any) -> dict[str, Any]:
         """Return the base template context for a custom admin page."""
         request.current_app = self.admin_site.name
@@ -130,7 +152,8 @@ class ReadOnlyAdmin(admin.ModelAdmin):
             "opts": self.opts,
             "media": self.media,
             "checkbox_name": ACTION_CHECKBOX_NAME,
-            "breadcrumbs_are_a_list": django.VERSION >= (6, 1),
+            "breadcrumbs_are_a_list": navigation.BREADCRUMBS_ARE_A_LIST,
+            "pgqueue_links": navigation.links(request, self.admin_site, self),
         }
 
     def url_name(self, page: str) -> str:

@@ -186,9 +186,6 @@ class ScheduleAdmin(ReadOnlyAdmin):
     def get_readonly_fields(self, request: HttpRequest, obj: Schedule | None = None) -> Any:
         return () if obj is None else self.readonly_fields
 
-    def changelist_view(self, request: HttpRequest, extra_context: dict[str, Any] | None = None) -> HttpResponse:
-        return super().changelist_view(request, {"title": gettext("Schedules"), **(extra_context or {})})
-
     def render_change_form(self, request: HttpRequest, context: dict[str, Any], *args: Any, **kwargs: Any) -> Any:
         if (obj := context["original"]) is not None:
             inapplicable = {"switch_on"} if obj.is_enabled else {"switch_off"}

@@ -2,6 +2,20 @@ import pytest
 from django.template.base import VariableNode
 
 from tests.commands.conftest import pgqueue  # noqa: F401
+from tests.support.admin_pages import LIST, OVERVIEW
+
+# The navigation bar, in its order.
+MAIN_PAGES = {
+    "Overview": OVERVIEW,
+    "Jobs": LIST,
+    "Dead letters": f"{LIST}dead-letters/",
+    "Tasks": f"{LIST}tasks/",
+    "Schedules": f"{OVERVIEW}schedule/",
+    "Workers": f"{OVERVIEW}worker/",
+    "Concurrency groups": f"{LIST}groups/",
+    "Paused queues": f"{OVERVIEW}pause/",
+    "Effects": f"{OVERVIEW}effect/",
+}
 
 
 @pytest.fixture(autouse=True)

@@ -49,11 +49,11 @@ def test_dead_letters_are_grouped_by_task_and_fingerprint(admin):
     with timezone.override("UTC"):
         page = re.sub(r'<time [^>]*title="(.*?)">.*?</time>', r"\1", text_of(admin.get(PAGE)))
 
-    assert [row[:6] for row in rows_of(page, "pgqueue-groups")] == [
-        ["Task", "Error", "Latest message", "Jobs", "Newest", "Oldest"],
-        ["add", "shop.Declined", "card 1", "3 jobs", "2026-03-01 12:02:30 UTC", "2026-03-01 12:00:30 UTC"],
-        ["add", "OSError", "unplugged", "2 jobs", "2026-03-01 12:01:30 UTC", "2026-03-01 12:00:30 UTC"],
-        ["nothing", "shop.Declined", "card 2", "1 job", "2026-03-01 12:00:30 UTC", "2026-03-01 12:00:30 UTC"],
+    assert [row[:5] for row in rows_of(page, "pgqueue-groups")] == [
+        ["Task", "Error and latest message", "Jobs", "Newest", "Oldest"],
+        ["add", "shop.Declined card 1", "3 jobs", "2026-03-01 12:02:30 UTC", "2026-03-01 12:00:30 UTC"],
+        ["add", "OSError unplugged", "2 jobs", "2026-03-01 12:01:30 UTC", "2026-03-01 12:00:30 UTC"],
+        ["nothing", "shop.Declined card 2", "1 job", "2026-03-01 12:00:30 UTC", "2026-03-01 12:00:30 UTC"],
     ]
 
 
@@ -64,7 +64,7 @@ def test_group_uses_last_attempt_of_newest_job(admin):
 
     rows = rows_of(text_of(admin.get(PAGE)), "pgqueue-groups")
 
-    assert [row[2:4] for row in rows[1:]] == [["of the new one", "2 jobs"]]
+    assert [row[1:3] for row in rows[1:]] == [["OSError of the new one", "2 jobs"]]
 
 
 def test_dead_letter_without_attempts_is_listed_and_linked(admin):
@@ -134,7 +134,7 @@ def test_page_covers_only_newest_dead_letters(admin, monkeypatch):
 
     assert "There are 5 dead letters." in all_of_them
     assert "Only the newest 2 dead letters are included." in page
-    assert [row[3] for row in rows_of(page, "pgqueue-groups")] == ["Jobs", "2 jobs"]
+    assert [row[2] for row in rows_of(page, "pgqueue-groups")] == ["Jobs", "2 jobs"]
 
 
 def test_page_shows_only_largest_groups(admin, monkeypatch):
@@ -144,7 +144,7 @@ def test_page_shows_only_largest_groups(admin, monkeypatch):
 
     page = text_of(admin.get(PAGE))
 
-    assert [row[3] for row in rows_of(page, "pgqueue-groups")] == ["Jobs", "4 jobs", "3 jobs"]
+    assert [row[2] for row in rows_of(page, "pgqueue-groups")] == ["Jobs", "4 jobs", "3 jobs"]
     assert "Less frequent causes are not shown." in page
 
 

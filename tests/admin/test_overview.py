@@ -42,7 +42,7 @@ def test_page_shows_problem_with_link_to_its_jobs(admin):
 
     page = text_of(admin.get(OVERVIEW))
 
-    assert "<title>(1) Background jobs |" in page
+    assert "<title>(1) Overview | Background jobs |" in page
     [(text, url)] = re.findall(
         r'<strong>(send_receipt has failed 3 times[^<]*)</strong>.*?<a href="([^"]*)"', page, re.S
     )
@@ -55,7 +55,7 @@ def test_page_reports_no_problems(admin):
 
     page = text_of(admin.get(OVERVIEW))
 
-    assert "<title>Background jobs |" in page
+    assert "<title>Overview | Background jobs |" in page
     assert "No problems found" in page
 
 
@@ -79,6 +79,14 @@ def test_worker_between_runs_is_no_error(admin):
     states = {row[0]: row[-1] for row in rows_of(page, "pgqueue-cards pgqueue-queues")}
     assert (states["email"], states["slow"]) == ("between runs Pause", "no workers Pause")
     assert rows_of(page, "pgqueue-cards pgqueue-workers")[1][1] == "between runs"
+
+
+def test_heartbeat_in_the_future_is_not_shown_as_a_short_silence(admin):
+    make_worker(seen_at=timezone.now() + timedelta(hours=1))
+
+    page = text_of(admin.get(OVERVIEW))
+
+    assert rows_of(page, "pgqueue-cards pgqueue-workers")[1][1] == "heartbeat in the future"
 
 
 def test_worker_table_shows_running_jobs_and_lost_workers(admin):

@@ -155,7 +155,7 @@ def test_dead_letter_group_is_requeued(visit):
     page = visit()
 
     page.goto(LIST)
-    page.get_by_role("link", name="Dead letters by cause").click()
+    page.get_by_role("link", name="Dead letters").click()
     page.locator("tr", has_text="ConnectionRefusedError").get_by_role("button", name="Requeue").click()
     expect(page.get_by_text("5 jobs will be changed.")).to_be_visible()
     page.get_by_role("button", name="Requeue jobs").click()
@@ -188,7 +188,7 @@ def test_group_can_be_discarded_by_keyboard(visit):
     page = visit()
     page.goto("/admin/django_pgqueue/")
 
-    tab_to_and_enter(page.get_by_role("link", name="Dead letters by cause"))
+    tab_to_and_enter(page.get_by_role("link", name="Dead letters"))
     tab_to_and_enter(page.locator("tr", has_text="ConnectionRefusedError").get_by_role("button", name="Discard"))
     tab_to_and_enter(page.get_by_role("button", name="Discard dead letters"))
 

@@ -134,7 +134,7 @@ def test_move_a_backlog_and_raise_its_priority(user):
 def test_try_a_few_dead_letters_then_spread_the_rest(user):
     def requeue(label, text):
         user.start()
-        user.click("link", "Dead letters by cause")
+        user.click("link", "Dead letters")
         user.click("button", "Requeue")
         user.page.get_by_label(label).fill(text)
         user.click("button", "Requeue jobs")

@@ -12,6 +12,7 @@ from django.db import connection
 from django.utils import timezone
 
 from django_pgqueue.models import Effect, Job, Pause, Schedule, Worker
+from tests.admin.conftest import MAIN_PAGES
 from tests.chaos.server import free_port
 from tests.support.admin_pages import LIST, make_job, page_of
 from tests.support.documents import ROOT
@@ -24,7 +25,7 @@ PACKAGES = ("django-unfold", "django-jazzmin==4.*", "django-grappelli==5.*")
 APP = "/admin/django_pgqueue/"
 WIDTH, PHONE_WIDTH = 1440, 390
 PHONE_PAGES = ("jobs", "failed-jobs", "confirm")
-TITLES = {"confirm": "Requeue jobs", "dead-letters": "Dead letters by cause", "tasks": "Tasks"}
+TITLES = {"overview": "Overview", "confirm": "Requeue jobs", "dead-letters": "Dead letters", "tasks": "Tasks"}
 CLIPPED_BUTTONS = """
 [...document.querySelectorAll(".pgqueue-button")]
     .filter(button => button.scrollWidth > button.clientWidth).map(button => button.textContent)
@@ -72,6 +73,10 @@ def test_every_page_is_usable(page, theme, shop, screenshot):
         for part in page.locator(".pgqueue-module, .pgqueue-form:not(.pgqueue-dates), .pgqueue-toolbar").all():
             assert part.bounding_box()["width"] > 400, name
         assert page.evaluate(CLIPPED_BUTTONS) == [], name
+        for label, path in MAIN_PAGES.items():
+            if page.url.endswith(path):
+                assert page.locator(".pgqueue-navigation [aria-current]:visible").all_inner_texts() == [label], name
+                assert page.get_by_text("(Show all)").count() == 0, name
         if name in TITLES:
             assert page.get_by_role("heading", name=TITLES[name], exact=True).count() == 1, name
         if name in PHONE_PAGES:

@@ -15,7 +15,7 @@ from django.utils.safestring import SafeString
 from django.utils.text import Truncator
 
 from django_pgqueue import registry
-from django_pgqueue.admin.rendering.display import relative_time
+from django_pgqueue.admin.rendering.display import breakable, relative_time
 from django_pgqueue.core.states import Status
 from django_pgqueue.db.base import Connection, fetch
 from django_pgqueue.models.calls import calls_by_id
@@ -120,12 +120,12 @@ class Cause(NamedTuple):
     example_id: int
 
     @property
-    def task_name(self) -> str:
-        return registry.name_of(self.task_path)
+    def task_name(self) -> SafeString:
+        return breakable(registry.name_of(self.task_path))
 
     @property
-    def short_error_class(self) -> str:
-        return self.error_class.removeprefix("builtins.")
+    def short_error_class(self) -> SafeString:
+        return breakable(self.error_class.removeprefix("builtins."))
 
     @property
     def short_message(self) -> str:

@@ -10,6 +10,7 @@ from django.template.response import TemplateResponse
 from django.utils.translation import gettext
 
 from django_pgqueue.admin.readonly import ReadOnlyAdmin
+from django_pgqueue.admin.rendering.display import breakable
 from django_pgqueue.admin.rendering.job_summary import wait_reason_html
 from django_pgqueue.core.formatting import capped, format_count, format_duration
 from django_pgqueue.core.keys import Group
@@ -124,7 +125,7 @@ def _row(
     else:
         reason = "" if oldest is None else gettext("Waiting for a worker.")
     return GroupRow(
-        key=call.scrub(job.lane),
+        key=breakable(call.scrub(job.lane)),
         query=urlencode({"q": group_search(job, call)}),
         waiting=format_count(capped(waiting, COUNTED_JOBS)),
         running=format_count(capped(running, COUNTED_JOBS)),

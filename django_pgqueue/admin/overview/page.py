@@ -22,7 +22,9 @@ from django.utils.functional import cached_property
 from django.utils.html import format_html
 from django.utils.translation import gettext
 
-from django_pgqueue.admin import paused_queues
+from django_pgqueue.admin import navigation, paused_queues
+from django_pgqueue.admin.action_labels import REQUEUE
+from django_pgqueue.admin.actions import JobActionsAdmin
 from django_pgqueue.admin.readonly import ReadOnlyAdmin, missing_migrations_message, unsupported_database_message
 from django_pgqueue.admin.rendering import worker_state
 from django_pgqueue.admin.rendering.display import copyable
@@ -46,12 +48,13 @@ SHOWN_JOBS = 3  # per worker, longest-running first
 
 
 class ProblemRow(NamedTuple):
-    """A problem, its remedy, and the URL of a related admin page."""
+    """A problem, its remedy, and the URL of a related admin page. If *can_requeue*, a button requeues its jobs."""
 
     text: str
     remedy: str
     severity: str
     url: str | None
+    can_requeue: bool
 
 
 class QueueRow(NamedTuple):
@@ -102,6 +105,8 @@ class Overview:
     """The data of the overview page. If it is *unsupported*, that text replaces all sections."""
 
     refresh_seconds = REFRESH_SECONDS
+    opts = Job._meta  # The breadcrumbs take the app from it.
+    breadcrumbs_are_a_list = navigation.BREADCRUMBS_ARE_A_LIST
 
     def __init__(self, request: HttpRequest, site: AdminSite) -> None:
         self._request = request
@@ -150,9 +155,16 @@ class Overview:
         if not self.can_view_jobs:
             return []
         return [
-            ProblemRow(text, _remedy_html(remedy), severity, self._permitted_url(link))
-            for _kind, severity, text, remedy, link in self._detected
+            ProblemRow(text, _remedy_html(remedy), severity, self._permitted_url(link), self._can_requeue(kind, link))
+            for kind, severity, text, remedy, link in self._detected
         ]
+
+    def _can_requeue(self, kind: str, link: Link | None) -> bool:
+        """Only a failing task links to dead letters with one cause, for which one fix can be enough."""
+        if kind != "failing_task" or link is None or link.query["status"] != Status.FAILED:
+            return False
+        job_admin = cast(JobActionsAdmin, self._site.get_model_admin(Job))
+        return bool(job_admin.offered_actions(self._request, [REQUEUE]))
 
     @cached_property
     def _detected(self) -> list[Problem]:
@@ -269,6 +281,9 @@ class Overview:
             )
 
     # URLs
+
+    def links(self) -> list[navigation.PageLink]:
+        return navigation.links(self._request, self._site)
 
     def _job_list_url(self, **query: str) -> str:
         return self._url("django_pgqueue_job_changelist", query)

@@ -95,7 +95,7 @@ def text_html(text: str) -> SafeString:
 
 
 def breakable(path: str) -> SafeString:
-    """Return a task's *path* such that a line can break after its dots, underscores and prefix."""
+    """Return a *path* or key such that a line can break after its dots, underscores and prefix."""
     return format_html_join(SafeString("<wbr>"), "{}", ([part] for part in re.split(r"(?<=[._:])(?=[^._:])", path)))
 
 

@@ -29,7 +29,7 @@ from django_pgqueue.models.dependencies import dependencies_of, dependency_count
 from django_pgqueue.monitoring.wait_reasons import deferred_call
 
 from . import tracebacks
-from .display import Fact, datetime_html, json_html, relative_time, status_html, text_html
+from .display import Fact, breakable, datetime_html, json_html, relative_time, status_html, text_html
 from .job_summary import job_link
 
 ONE_LINE_CHARS = 100  # longer values are shown as indented JSON
@@ -53,6 +53,10 @@ class AttemptRow(NamedTuple):
     duration: str
     traceback: list[tracebacks.Part]
     log: str
+
+    @property
+    def error_class_html(self) -> str:
+        return breakable(self.error_class)
 
 
 def load_job(jobs: models.QuerySet) -> Job | None:

@@ -41,6 +41,9 @@ class RunningJob(NamedTuple):
 
 def state_of(worker: Worker, *, has_jobs: bool) -> State:
     match worker.state(has_jobs=has_jobs):
+        case "unresponsive" if worker.silence.total_seconds() < 0:
+            explanation = gettext("The database clock was set back, and the worker has not reported since.")
+            return State(gettext("heartbeat in the future"), "failed", explanation)
         case "unresponsive":
             label = gettext("no heartbeat for %(time)s") % {"time": format_duration(worker.silence.total_seconds())}
             return State(label, "failed", gettext("The worker was killed, or cannot reach the database."))

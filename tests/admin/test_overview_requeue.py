@@ -1,0 +1,70 @@
+"""The overview's button that requeues the dead letters of a failing task."""
+
+import re
+from html import unescape
+
+import pytest
+from django.utils import timezone
+
+from django_pgqueue.admin import JobAdmin
+from django_pgqueue.models import Job
+from tests.support.admin_pages import OVERVIEW, make_attempt, make_job, shown_ids, text_of
+
+pytestmark = [pytest.mark.system, pytest.mark.django_db, pytest.mark.usefixtures("in_english")]
+
+
+def fail(status="failed", task="send_receipt", **columns):
+    job = make_job(status, task_path=f"shop.tasks.{task}", attempts=1)
+    make_attempt(job, ended_at=timezone.now(), **columns)
+    return job.pk
+
+
+def problems_of(client):
+    [problems] = re.findall(r'<ol class="pgqueue-problems">.*?</ol>', text_of(client.get(OVERVIEW)), re.S)
+    return re.findall(r"<li.*?</li>", unescape(problems), re.S)
+
+
+def fields_of(markup):
+    return dict(re.findall(r'name="(\w+)" value="(.*?)"', markup))
+
+
+@pytest.mark.parametrize("fingerprints", ["aa", "ab"])
+def test_button_asks_and_then_requeues_the_jobs_that_the_link_lists(make_staff, fingerprints):
+    wanted = {fail(fingerprint=fingerprint) for fingerprint in fingerprints}
+    fail(task="other", fingerprint="a")
+    fail(error_class="builtins.KeyError", fingerprint="k")
+    client = make_staff("view_job", "requeue_job")
+    [problem] = [each for each in problems_of(client) if "send_receipt" in each and "OSError" in each]
+    action, link = re.findall(r'(?:action|href)="(.*?)"', problem)
+
+    confirmation = text_of(client.post(action, fields_of(problem)))
+    listed = shown_ids(client.get(link))
+    client.post(action, fields_of(confirmation))
+
+    assert "pgqueue requeue" in problem and "2 jobs will be changed." in confirmation
+    assert set(Job.objects.filter(status="pending").values_list("pk", flat=True)) == set(listed) == wanted
+
+
+def test_viewer_has_only_the_command_and_the_link(viewer):
+    fail()
+
+    problems = "".join(problems_of(viewer))
+
+    assert "pgqueue requeue" in problems and ">Show<" in problems and "<form" not in problems
+
+
+def test_subclass_without_the_action_has_no_button(admin, monkeypatch):
+    monkeypatch.setattr(JobAdmin, "actions", ("discard",))
+    fail()
+
+    assert "<form" not in "".join(problems_of(admin))
+
+
+def test_other_problems_have_no_button(admin):
+    make_job("failed")
+    fail("pending", attempt=3)
+
+    problems = "".join(problems_of(admin))
+
+    assert "will be retried automatically" in problems and "failed permanently" in problems
+    assert "<form" not in problems

@@ -1,0 +1,52 @@
+"""What only a layout shows: the navigation bar on a phone, and long error names."""
+
+import pytest
+
+from tests.admin.conftest import MAIN_PAGES
+from tests.support.admin_pages import make_attempt, make_job, page_of
+
+# The parts of a name are separate text nodes, and one that is broken has a rectangle on each line.
+BROKEN_WORDS = """
+names => names.flatMap(name => [...name.childNodes]).filter(node => {
+    const range = document.createRange();
+    range.selectNodeContents(node);
+    return range.getClientRects().length > 1;
+}).map(node => node.textContent)
+"""
+
+pytestmark = [pytest.mark.browser, pytest.mark.django_db(transaction=True)]
+
+
+@pytest.fixture(params=["en", "de"])
+def _in_each_language(request, settings):
+    settings.LANGUAGE_CODE = request.param
+
+
+@pytest.mark.usefixtures("_in_each_language")
+def test_bar_fits_a_phone_and_leads_to_every_page(visit):
+    page = visit(viewport={"width": 360, "height": 740})
+    page.goto(MAIN_PAGES["Effects"])
+    bar = page.locator(".pgqueue-navigation")
+
+    for position, address in enumerate(MAIN_PAGES.values()):
+        bar.get_by_role("link").nth(position).click()
+        page.wait_for_url(address)
+
+        assert page.evaluate("document.documentElement.scrollWidth") == 360, address
+        assert bar.bounding_box()["height"] < 740 / 5, address
+
+
+@pytest.mark.usefixtures("_in_each_language")
+def test_error_names_break_only_between_their_parts(visit):
+    job = make_job("failed", task_path="shop.tasks.synchronize_subscriptions_of_customer", attempts=1)
+    make_attempt(job, error_class="shop.models.Subscription.DoesNotExist", message="No such subscription. " * 9)
+    page = visit()
+
+    for address in (page_of(job), MAIN_PAGES["Dead letters"]):
+        page.goto(address)
+        for width in (390, 800, 1120, 1440):
+            page.set_viewport_size({"width": width, "height": 900})
+
+            assert page.locator(".pgqueue-name").evaluate_all(BROKEN_WORDS) == [], (address, width)
+            assert page.evaluate("document.documentElement.scrollWidth") == width, (address, width)
+    assert page.locator(".pgqueue-error").bounding_box()["width"] > 350
