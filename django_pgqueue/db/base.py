@@ -18,6 +18,8 @@ import psycopg
 from django.db.backends.base.base import BaseDatabaseWrapper
 from psycopg.pq import TransactionStatus
 
+from django_pgqueue.core.backends import engine_hint
+
 IN_TEST = "django_pgqueue_in_test"  # the attribute that marks a connection on which `testing` simulates autocommit
 
 CHANNEL = "django_pgqueue"  # the payload is the name of a queue that has jobs
@@ -111,7 +113,7 @@ def require_postgresql(connection: Connection) -> None:
     if _is_djangos(connection) and connection.vendor != "postgresql":
         raise django.db.NotSupportedError(
             f"This feature of django_pgqueue needs PostgreSQL, but the database {connection.alias!r} is "
-            f"{connection.display_name}."
+            f"{connection.display_name}. {engine_hint(connection.alias)}"
         )
 
 

@@ -82,7 +82,7 @@ client.force_login(User.objects.create_superuser("anna"))
 for page in ("", "job/", "job/1/change/", "worker/", "pause/", "pause/add/", "effect/", "schedule/", "schedule/add/"):
     assert b"need PostgreSQL" in client.get(f"/admin/django_pgqueue/{page}").content, page
 for call in (lambda: once("key", int), consume_once("id")(int), Job.objects.stats, find_problems):
-    with pytest.raises(django.db.NotSupportedError, match="needs PostgreSQL"):
+    with pytest.raises(django.db.NotSupportedError, match=r"needs PostgreSQL.*ENGINE"):
         call()
 call_command("migrate", "django_pgqueue", "zero", verbosity=0)
 print([name for name in django.db.connection.introspection.table_names() if "pgqueue" in name])
