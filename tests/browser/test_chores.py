@@ -34,7 +34,7 @@ class Operator:
     def click(self, role, name):
         self.clicks += 1
         assert self.clicks <= MAX_CLICKS
-        content = self.page.locator("#content")
+        content = self.page.get_by_role("main")
         found = content.locator("summary", has_text=name) if role == "menu" else content.get_by_role(role, name=name)
         found.first.click()
 

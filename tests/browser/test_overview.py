@@ -209,7 +209,7 @@ def test_worker_is_drained_and_resumed_from_the_job_list(visit, start_worker):
     page = visit("view_job", "view_worker", "drain_worker")
     page.goto(LIST)
 
-    page.locator("#content").get_by_role("link", name="Workers").click()
+    page.locator(".pgqueue-navigation").get_by_role("link", name="Workers").click()
     page.get_by_role("link", name=worker.name).click()
     page.get_by_role("button", name="Stop claiming").click()
     wait_until(lambda: Worker.objects.filter(is_claiming=False).exists(), "the worker to stop claiming")
