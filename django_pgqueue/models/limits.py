@@ -32,7 +32,8 @@ class LaneCall(models.Model):
     started_at = models.DateTimeField(_("started at"), null=True, blank=True)
     claim_version = models.IntegerField(_("claim version"), null=True, blank=True)
     rank = models.IntegerField(_("rank"), db_default=LAST_RANK)
-    job_id = models.BigIntegerField(_("job"), db_default=0)
+    # Never NULL. But if PostgreSQL 19 knew that, it would ignore the last condition of pgqueue_lanecall_job.
+    job_id = models.BigIntegerField(_("job"), db_default=0, null=True)
     max_running = models.SmallIntegerField(_("max running"), null=True, blank=True)
     starts_per_second = models.FloatField(_("starts per second"), null=True, blank=True)
     override = JSONField(_("override"), null=True, blank=True)

@@ -1,4 +1,4 @@
-"""The current code runs on the tables of the two previous formats, because ``migrate`` may come late in a deploy."""
+"""The current code runs on the tables of the three previous formats, because ``migrate`` may come late in a deploy."""
 
 import pytest
 from django.db.migrations.loader import MigrationLoader
@@ -17,7 +17,7 @@ weigh.enqueue_many([[1]] * 20)
 """
 
 
-@pytest.mark.parametrize("formats_back", [1, 2])
+@pytest.mark.parametrize("formats_back", [1, 2, 3])
 def test_plain_and_keyed_jobs_run_once(site, start_worker, formats_back):
     def done(condition):
         return len(sql(site.database, f"SELECT id FROM django_pgqueue_job WHERE status = 'done' AND {condition}"))
