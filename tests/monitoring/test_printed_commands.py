@@ -15,7 +15,7 @@ from django_pgqueue.compat import task_backends
 from django_pgqueue.db.controls import paused_queues, paused_tasks
 from django_pgqueue.db.limits.blocked_jobs import StalledGroup
 from django_pgqueue.db.monitoring import health
-from django_pgqueue.models import Job, task_paths
+from django_pgqueue.models import Job, ScheduleProgress, task_paths
 from django_pgqueue.monitoring import doctor
 from django_pgqueue.overrides import override_limit
 from django_pgqueue.problems import blocked_jobs, jobs, tasks, workers
@@ -25,6 +25,7 @@ from tests.support.app.tasks import add
 from tests.support.documents import ROOT
 from tests.support.monitoring import problems, register_fake_worker
 from tests.support.rows import HOUR, ago, from_now
+from tests.support.schedules import make_schedule
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -66,6 +67,16 @@ def unknown_task():
     for path in ("old.task", ODD_NAME):
         job = make_job(task_path=path, last_error="UnknownTask: gone", available_at=from_now(60))
         yield tasks.unknown_task(health.JobOfUnknownTask(job.pk, "default", path, "gone"), "default"), {job.pk}
+
+
+def _future_schedule():
+    register_fake_worker()
+    schedule = make_schedule(name=ODD_NAME)
+    times = {"planned_for": schedule.changed_at, "last_at": from_now(HOUR), "next_at": from_now(HOUR + 60)}
+    ScheduleProgress.objects.create(schedule=schedule, **times)
+    [problem] = problems("future_time")
+    for step in problem.remedy.split(" and then "):
+        yield problem._replace(remedy=step), set()
 
 
 def long_jobs():
