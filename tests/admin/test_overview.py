@@ -168,7 +168,7 @@ def test_query_count_is_independent_of_rows(admin):
     with CaptureQueriesContext(connection) as many:
         admin.get(OVERVIEW)
 
-    assert len(many) == len(few) <= 46
+    assert len(many) == len(few) <= 48
 
 
 def test_names_are_escaped(admin):

@@ -14,7 +14,7 @@ pytestmark = [pytest.mark.system, pytest.mark.django_db, pytest.mark.usefixtures
 
 
 def fail(status="failed", task="send_receipt", **columns):
-    job = make_job(status, task_path=f"shop.tasks.{task}", attempts=1)
+    job = make_job(status, task_path=f"shop.tasks.{task}", attempts=3)
     make_attempt(job, ended_at=timezone.now(), **columns)
     return job.pk
 
