@@ -12,7 +12,8 @@ from typing import Any, NamedTuple
 import django
 from django.contrib.admin import AdminSite, ModelAdmin
 from django.db.models import Model
-from django.http import HttpRequest
+from django.http import HttpRequest, HttpResponse
+from django.template.response import TemplateResponse
 from django.urls import NoReverseMatch, reverse
 from django.utils.encoding import escape_uri_path
 from django.utils.text import capfirst
@@ -22,6 +23,10 @@ from django.utils.translation import gettext_lazy as _
 from django_pgqueue.models import Effect, Job, Pause, Schedule, Worker
 
 BREADCRUMBS_ARE_A_LIST = django.VERSION >= (6, 1)
+TEMPLATES_WITH_BAR = {
+    "admin/change_list.html": "admin/django_pgqueue/default_change_list.html",
+    "admin/change_form.html": "admin/django_pgqueue/default_change_form.html",
+}
 
 
 class Page(NamedTuple):
@@ -76,6 +81,14 @@ def links(request: HttpRequest, site: AdminSite, current_admin: ModelAdmin | Non
     path = escape_uri_path(request.path)
     current_url = max((link.url for link in found if path.startswith(link.url)), key=len, default=None)
     return [link._replace(is_current=link.url == current_url) for link in found]
+
+
+def with_bar(response: HttpResponse) -> HttpResponse:
+    """Replace Django's fallback template. A template of ours under an earlier name could hide the project's own."""
+    if isinstance(response, TemplateResponse) and isinstance(response.template_name, list):
+        names: list[str] = response.template_name
+        response.template_name = [TEMPLATES_WITH_BAR.get(name, name) for name in names]
+    return response
 
 
 def _is_in_app_index(request: HttpRequest, model_admin: ModelAdmin) -> bool:

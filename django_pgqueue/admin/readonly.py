@@ -128,7 +128,7 @@ class ReadOnlyAdmin(admin.ModelAdmin):
             "title": capfirst(self.opts.verbose_name_plural),
             "pgqueue_links": navigation.links(request, self.admin_site, self),
         }
-        return super().changelist_view(request, {**context, **(extra_context or {})})
+        return navigation.with_bar(super().changelist_view(request, {**context, **(extra_context or {})}))
 
     def get_changelist_instance(self, request: HttpRequest) -> ChangeList:
         changelist = super().get_changelist_instance(request)
@@ -141,7 +141,7 @@ class ReadOnlyAdmin(admin.ModelAdmin):
 
     def render_change_form(self, request: HttpRequest, context: dict[str, Any], *args: Any, **kwargs: Any) -> Any:
         context["pgqueue_links"] = navigation.links(request, self.admin_site, self)
-        return super().render_change_form(request, context, *args, **kwargs)
+        return navigation.with_bar(super().render_change_form(request, context, *args, **kwargs))
 
     def page_context(self, request: HttpRequest, title: Any) -> dict[str, Any]:
         """Return the base template context for a custom admin page."""

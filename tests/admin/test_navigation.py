@@ -158,7 +158,6 @@ class TestInAnotherSite:
     ("name", "template"),
     [
         ("Jobs", "admin/django_pgqueue/job/change_list.html"),
-        ("Workers", "admin/django_pgqueue/change_list.html"),
         ("Workers", "admin/change_list.html"),
     ],
 )
@@ -175,3 +174,16 @@ def test_overriding_template_keeps_its_blocks_and_the_bar(admin, settings, tmp_p
 
     assert "Our tool" in page and "Our banner" in page
     assert links_of(page) == MAIN_PAGES
+
+
+@pytest.mark.system
+def test_a_projects_template_for_the_whole_app_is_used_even_if_it_is_found_last(admin, settings):
+    template = '{% extends "admin/change_list.html" %}{% block object-tools-items %}Our tool{% endblock %}'
+    loaders = [
+        "django.template.loaders.app_directories.Loader",
+        ("django.template.loaders.locmem.Loader", {"admin/django_pgqueue/change_list.html": template}),
+    ]
+    [engine] = settings.TEMPLATES
+    settings.TEMPLATES = [engine | {"APP_DIRS": False, "OPTIONS": engine["OPTIONS"] | {"loaders": loaders}}]
+
+    assert "Our tool" in text_of(admin.get(MAIN_PAGES["Workers"]))
