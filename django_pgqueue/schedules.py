@@ -24,7 +24,7 @@ from django.utils.translation import gettext_lazy as _
 
 from . import registry
 from .compat import Task
-from .core import cron
+from .core import cron, hints
 from .core.annotations import expects_date
 from .core.backends import backend_hint
 from .core.conf import MAX_TASK_PATH_LENGTH
@@ -277,6 +277,7 @@ declared: dict[str, Declared] = {}  # by name, from the modules that this proces
 declared_outside_tasks: set[str] = set()  # names that a worker might not find; see `worker.early_fork`
 
 
+@hints.naming_our_options
 def schedule(
     expression: str | None = None,
     /,

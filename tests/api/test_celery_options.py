@@ -6,7 +6,7 @@ import django
 import pytest
 from asgiref.sync import async_to_sync
 
-from django_pgqueue import task
+from django_pgqueue import schedule, task
 from tests.support.app.option_tasks import mirror, step
 
 PLACES = {
@@ -77,3 +77,8 @@ def test_warnings_point_at_the_caller():
         task(takes_context="no")
 
     assert [each.filename for each in caught] == [__file__] * 2
+
+
+def test_a_schedule_names_our_option():
+    with pytest.raises(TypeError, match="pass queue_name="):
+        schedule("@daily", queue="email")
