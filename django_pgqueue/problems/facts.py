@@ -78,6 +78,7 @@ class JobFacts(NamedTuple):
         interval = max((worker.run_interval or 0.0 for worker in live), default=0.0)
         stalled, has_more_groups = stalled_groups(connection, max(HUNG_AFTER_SECONDS, scope.max_wait) + interval)
         searches = [(UNKNOWN_TASKS, has_more_jobs), (STALLED_GROUPS, has_more_groups)]
+        future = [job for job in health.future_jobs(connection, ranges) if scope.includes_queue(job.queue_name)]
         facts = cls(
             due=due_ranges,
             counts=_count_due(connection, due_ranges, blocked_ranges, counted),
@@ -97,7 +98,7 @@ class JobFacts(NamedTuple):
             outages=list(outages.values()),
             blocked=sum(each.waiting for each in blocked_ranges),
             unchecked=[subject for subject, is_partial in searches if is_partial],
-            future=health.future_job(connection, ranges),
+            future=next((job for job in future if job.queue_name not in paused), None),
         )
         return _without_secrets(connection, facts)
 

@@ -1,11 +1,9 @@
 """The overview, the Tasks page and a worker's page in a browser."""
 
 import re
-from datetime import timedelta
 
 import django
 import pytest
-from django.utils import timezone
 
 from django_pgqueue.admin.overview.page import Overview
 from django_pgqueue.db.controls.paused_queues import BY_OUTAGE
@@ -26,12 +24,6 @@ DESKTOP = {"width": 1440, "height": 900}
 PHONE = {"width": 390, "height": 844}
 
 pytestmark = [pytest.mark.browser, pytest.mark.django_db(transaction=True)]
-
-
-def fill_site():
-    busy_site.fill()
-    # The workers stay alive for the whole test. A later time would be reported as a change of the clock.
-    Worker.objects.update(seen_at=timezone.now() + timedelta(minutes=4))
 
 
 @pytest.fixture
@@ -129,7 +121,7 @@ def test_viewer_sees_no_pause_buttons(visit):
 
 @pytest.mark.parametrize("color_scheme", ["light", "dark"])
 def test_pages_fit_phone_and_have_no_axe_violations(visit, screenshot, color_scheme):
-    fill_site()
+    busy_site.fill()
     dead_letter = make_job("failed", task_path="shop.tasks.capture_the_payment_of_an_order", last_error="…")
     make_attempt(dead_letter, message="No route to host " * 10, error_class="shop.payments.ProviderUnavailable")
     make_jobs(3, "running")
@@ -169,7 +161,7 @@ def test_outage_notice_and_full_search_link(visit, monkeypatch, options):
 
 
 def test_first_screen_has_numbers_throughput_and_a_command_to_copy(visit, screenshot):
-    fill_site()
+    busy_site.fill()
     page = visit(viewport=DESKTOP, permissions=["clipboard-read", "clipboard-write"])
     page.goto(OVERVIEW)
     screenshot(page, "overview", DESKTOP["height"])
@@ -186,7 +178,7 @@ def test_first_screen_has_numbers_throughput_and_a_command_to_copy(visit, screen
 
 
 def test_slowest_and_most_failing_task_are_found_from_the_job_list(visit, screenshot):
-    fill_site()
+    busy_site.fill()
     page = visit("view_job", viewport=DESKTOP)
     page.goto(LIST)
     first_row = page.locator(".pgqueue-tasks tbody tr").first

@@ -247,10 +247,11 @@ def test_search_for_crowded_ranges_reads_a_limited_number_of_jobs(table):
     check(table, scan.CROWDED_SQL, parameters, job=[PENDING], buffers=120, join=True)
 
 
-def test_the_search_for_jobs_from_the_future_reads_the_pending_index(table):
+def test_the_search_for_jobs_from_the_future_reads_only_waiting_jobs(table):
     names, priorities = zip(*ALL_RANGES, strict=True)
     parameters = {"queue_names": list(names), "priorities": list(priorities), "tolerance": 300.0}
-    check(table, health.FUTURE_JOB_SQL, parameters, job=[PENDING], buffers=1_100 * len(names), join=True)
+    indexes = [PENDING, "pgqueue_job_line", "pgqueue_job_off_line"]
+    check(table, health.FUTURE_JOBS_SQL, parameters, job=indexes, buffers=1_100 * len(names), join=True)
 
 
 def test_unknown_task_search_reads_a_window_of_each_range(table):

@@ -9,9 +9,10 @@ from django.core.management import call_command
 from django.db.models import F
 from django.utils import timezone
 
-from django_pgqueue.models import Job, Schedule, ScheduleProgress, Worker
+from django_pgqueue.models import Job, LaneCall, Schedule, ScheduleProgress, Worker
 from tests.support.documents import DOCS, blocks
 from tests.support.helpers import claim_one, enqueue, here, row
+from tests.support.limits import DAILY, ORDER, run_next
 from tests.support.maintenance import stepped_maintenance
 from tests.support.monitoring import findings, problems, register_fake_worker, run_checks
 from tests.support.schedules import MINUTE, RARELY, SchedulingWorker, definition, jobs, make_tick, progress
@@ -21,6 +22,7 @@ pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("
 HOURS = timedelta(hours=2)
 STORED_TIMES = {
     Job: ["created_at", "available_at", "claimed_at", "lease_until"],
+    LaneCall: ["due_at", "started_at"],
     Schedule: ["changed_at"],
     ScheduleProgress: ["planned_for", "next_at", "last_at", "skipped_at"],
     Worker: ["started_at", "seen_at", "turned_at"],
@@ -147,9 +149,9 @@ def test_the_remedy_lets_only_the_jobs_of_dead_workers_be_recovered(clock):
 @pytest.mark.parametrize("is_retry", [False, True])
 def test_the_remedy_starts_delayed_jobs_but_not_those_with_their_own_time(is_retry):
     job_id = enqueue()
+    enqueue(run_after=timezone.now() + HOURS)
     if is_retry:
         Job.objects.update(claimed_at=F("created_at"), created_at=F("created_at") - 2 * HOURS)
-    enqueue(run_after=timezone.now() + HOURS)
     set_clock_back(HOURS)
     register_fake_worker()
     assert f"such as {job_id} " in run_checks()["jobs"].message
@@ -159,3 +161,29 @@ def test_the_remedy_starts_delayed_jobs_but_not_those_with_their_own_time(is_ret
     assert list(Job.objects.filter(available_at__lte=timezone.now()).values_list("pk", flat=True)) == [job_id]
     assert claim_one().id == job_id
     assert problems("future_time") == []
+
+
+def test_a_blocked_job_is_reported_for_its_own_queue():
+    job_id = enqueue(group=ORDER)
+    set_clock_back(HOURS)
+    register_fake_worker()
+    assert row(job_id, "status") == ("blocked",)
+    assert not run_checks()["jobs"].ok and run_checks(queue_names=["email"])["jobs"].ok
+
+    follow_the_manual()
+
+    assert problems("future_time") == []
+    assert claim_one().id == job_id
+
+
+def test_the_remedy_resumes_a_rate_limited_group():
+    group = DAILY._replace(seconds=60.0)
+    _, second = enqueue(group=group), enqueue(group=group)
+    run_next()
+    set_clock_back(HOURS)
+    register_fake_worker()
+    assert problems("future_time")
+
+    follow_the_manual()
+
+    assert run_next() == second

@@ -43,7 +43,7 @@ def fill():
             concurrency=4 if "slow" in queues else 8,
             is_claiming=True,
             started_at=now - timedelta(hours=9),
-            seen_at=now + timedelta(hours=1),  # alive for the whole test
+            seen_at=now + timedelta(minutes=4),  # alive for the whole test, but not taken for a change of the clock
         )
     paths = list(TASKS)
     for worker, task, seconds in (

@@ -185,30 +185,37 @@ SELECT id, queue_name, task_path, last_error, is_unknown
  LIMIT 12  -- at most 11 rows are only at a limit
 """
 
-# A job that was enqueued or last claimed in the future. One with a run_after may be due at the right time. This reads a
-# bounded number of the jobs that are due next.
-FUTURE_JOB_SQL = """
-SELECT id, date_part('epoch', written_at) - date_part('epoch', clock_timestamp())
+# Jobs that were enqueued or last claimed in the future, and were due soon after that. One with a longer delay may have
+# been given the right time. This reads a bounded number of pending jobs, and of those in each index of blocked jobs.
+FUTURE_JOBS_SQL = """
+SELECT id, queue_name, date_part('epoch', written_at) - date_part('epoch', clock_timestamp())
   FROM (
-    SELECT job.*
-      FROM unnest(%(queue_names)s::text[], %(priorities)s::smallint[]) AS span(queue_name, priority)
-     CROSS JOIN LATERAL (
-            SELECT id,
-                   COALESCE(
-                       claimed_at, CASE WHEN available_at < created_at + interval '1 s' THEN created_at END
-                   ) AS written_at
-              FROM django_pgqueue_job
-             WHERE status = 'pending'
-               AND queue_name = span.queue_name
-               AND priority = span.priority
-               AND available_at > (SELECT clock_timestamp() + make_interval(secs => %(tolerance)s::float8))
-             ORDER BY available_at, id
-             LIMIT 1000
-         ) AS job
-     LIMIT 10000
+    (SELECT job.*
+       FROM unnest(%(queue_names)s::text[], %(priorities)s::smallint[]) AS span(queue_name, priority)
+      CROSS JOIN LATERAL (
+             SELECT id, queue_name, available_at, COALESCE(claimed_at, created_at) AS written_at
+               FROM django_pgqueue_job
+              WHERE status = 'pending'
+                AND queue_name = span.queue_name
+                AND priority = span.priority
+                AND available_at > (SELECT clock_timestamp() + make_interval(secs => %(tolerance)s::float8))
+              ORDER BY available_at, id
+              LIMIT 1000
+          ) AS job
+      LIMIT 10000)
+    UNION ALL
+    (SELECT id, queue_name, available_at, COALESCE(claimed_at, created_at)
+       FROM django_pgqueue_job
+      WHERE status = 'blocked' AND lane_state IS NULL
+      LIMIT 1000)
+    UNION ALL
+    (SELECT id, queue_name, available_at, COALESCE(claimed_at, created_at)
+       FROM django_pgqueue_job
+      WHERE status = 'blocked' AND lane_state IS NOT NULL
+      LIMIT 1000)
   ) AS waiting
- WHERE written_at > clock_timestamp() + make_interval(secs => %(tolerance)s::float8)
- LIMIT 1
+ WHERE LEAST(written_at, available_at) > clock_timestamp() + make_interval(secs => %(tolerance)s::float8)
+   AND available_at - make_interval(secs => %(tolerance)s::float8) < written_at
 """
 
 # Rows that workers could not write. A changed xmin means that the row has been written since, so it is ignored.
@@ -536,13 +543,14 @@ def jobs_with_new_features(
 
 class FutureJob(NamedTuple):
     id: int
+    queue_name: str
     seconds_ahead: float
 
 
-def future_job(connection: Connection, ranges: Sequence[QueueRange]) -> FutureJob | None:
-    """Return a job in *ranges* whose due time was computed before the clock was set back."""
+def future_jobs(connection: Connection, ranges: Sequence[QueueRange]) -> list[FutureJob]:
+    """Return blocked jobs, and pending ones in *ranges*, whose due time was computed before the clock was set back."""
     parameters = {**_range_arrays(ranges), "tolerance": CLOCK_TOLERANCE_SECONDS}
-    return next(map(FutureJob._make, fetch(connection, FUTURE_JOB_SQL, parameters)), None)
+    return [FutureJob(*row) for row in fetch(connection, FUTURE_JOBS_SQL, parameters)]
 
 
 def _range_arrays(ranges: Sequence[QueueRange]) -> dict[str, list]:
