@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import Any
 
-from .serialization import dump_jsonb
+from .jsonb import dump_jsonb
 
 # Upper bounds of the buckets that Prometheus and the SQL view expose, in seconds. Earlier releases count in these.
 BUCKET_BOUNDS = (0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0, 30.0, 60.0, 300.0, 900.0, 3600.0, 14400.0, float("inf"))

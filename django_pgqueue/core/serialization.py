@@ -424,13 +424,3 @@ def _normalize_string(text: str, name: str) -> str:
         except UnicodeEncodeError:
             raise ValueError(f"{name} contains a lone surrogate, which UTF-8 cannot encode.") from None
     return text
-
-
-def dump_jsonb(value: Any) -> str:
-    r"""
-    Return the plain JSON *value* as text for ``jsonb``, without validating it.
-
-    ``json.dumps()`` writes "ü" as ``\u00fc``, which a database with the encoding SQL_ASCII rejects. Only lone
-    surrogates are escaped here, because they can't be sent otherwise.
-    """
-    return _encode(value).encode("utf-8", "backslashreplace").decode()

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from django_pgqueue.core.serialization import dump_jsonb
+from django_pgqueue.core.jsonb import dump_jsonb
 
 from .base import Connection, change, fetch, text_for
 from .workers import IS_ALIVE

@@ -12,8 +12,8 @@ presumed dead and the outcome is unknown.
 import json
 from typing import Any, NamedTuple
 
+from django_pgqueue.core.jsonb import dump_jsonb
 from django_pgqueue.core.outcomes import Claim
-from django_pgqueue.core.serialization import dump_jsonb
 
 from .base import Connection, change, fetch, text_for
 from .controls import actions

@@ -5,8 +5,8 @@ from typing import Any
 
 from django_pgqueue.core.errors import storable_text
 from django_pgqueue.core.job_result import Progress
+from django_pgqueue.core.jsonb import dump_jsonb
 from django_pgqueue.core.outcomes import Claim
-from django_pgqueue.core.serialization import dump_jsonb
 
 from .base import Connection, change, fetch, text_for
 from .fence import FENCE, FENCE_OF_ONE, fences

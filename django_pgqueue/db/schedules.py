@@ -13,9 +13,9 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, NamedTuple
 
 from django_pgqueue.core.conf import Notify
+from django_pgqueue.core.jsonb import JsonbEncoder, dump_jsonb
 from django_pgqueue.core.keys import NO_KEYS
 from django_pgqueue.core.scheduled_calls import JOB_OPTIONS
-from django_pgqueue.core.serialization import dump_jsonb
 from django_pgqueue.schedules import Timing
 
 from .base import Connection, change, fetch
@@ -449,7 +449,4 @@ def _in_utc(value: Any) -> Any:
 
 
 def _documents(rows: Sequence[Any]) -> str:
-    def plain(value: Any) -> Any:
-        return value.isoformat() if isinstance(value, datetime) else value
-
-    return dump_jsonb([{name: plain(value) for name, value in row._asdict().items()} for row in rows])
+    return JsonbEncoder(default=datetime.isoformat).encode([row._asdict() for row in rows])

@@ -5,7 +5,7 @@ from datetime import datetime
 from typing import NamedTuple
 
 from django_pgqueue.core.errors import storable_text
-from django_pgqueue.core.serialization import dump_jsonb
+from django_pgqueue.core.jsonb import dump_jsonb
 
 from .base import Connection, change, fetch, text_for
 from .controls import paused_tasks

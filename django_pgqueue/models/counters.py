@@ -3,10 +3,10 @@
 from django.db import models
 from django.utils.translation import gettext_lazy as _
 
+from django_pgqueue.core.jsonb import JsonbEncoder
 from django_pgqueue.functions import ClockTimestamp
 
 from .databases import QueueQuerySet
-from .fields import JSONField
 
 
 class Figures(models.Model):
@@ -20,7 +20,7 @@ class Figures(models.Model):
     id = models.BigAutoField(_("id"), primary_key=True)
     at = models.DateTimeField(_("counted at"), db_default=ClockTimestamp())
     step = models.IntegerField(_("step"), db_default=0)
-    tasks = JSONField(_("tasks"))
+    tasks = models.JSONField(_("tasks"), encoder=JsonbEncoder)
 
     objects = QueueQuerySet.as_manager()
 
@@ -40,7 +40,7 @@ class Totals(models.Model):
 
     id = models.BigAutoField(_("id"), primary_key=True)
     until = models.DateTimeField(_("until"))
-    tasks = JSONField(_("tasks"))
+    tasks = models.JSONField(_("tasks"), encoder=JsonbEncoder)
 
     objects = QueueQuerySet.as_manager()
 

@@ -14,13 +14,13 @@ from django.utils.translation import pgettext_lazy
 
 from django_pgqueue.core import masking
 from django_pgqueue.core.conf import MAX_JOB_KEY_LENGTH
+from django_pgqueue.core.jsonb import JsonbEncoder
 from django_pgqueue.core.states import Status
 from django_pgqueue.db import effects
 from django_pgqueue.functions import ClockTimestamp
 
 from . import calls
 from .databases import QueueQuerySet, database_of
-from .fields import JSONField
 from .jobs import Job
 
 
@@ -57,9 +57,10 @@ class Effect(models.Model):
     # No foreign key, because the effect outlives its job.
     job_id = models.BigIntegerField(_("job"), null=True, blank=True)
     claim_version = models.BigIntegerField(_("claim version"), null=True, blank=True)
-    result = JSONField(_("result"), null=True, blank=True)
+    result = models.JSONField(_("result"), encoder=JsonbEncoder, null=True, blank=True)
     error = models.TextField(_("error"), blank=True)
-    held_jobs = JSONField(_("held jobs"), default=list)  # ids of the jobs that wait for an operator
+    # The ids of the jobs that wait for an operator.
+    held_jobs = models.JSONField(_("held jobs"), encoder=JsonbEncoder, default=list)
     began_at = models.DateTimeField(_("started at"), db_default=ClockTimestamp())
     ended_at = models.DateTimeField(_("ended at"), null=True, blank=True)
 

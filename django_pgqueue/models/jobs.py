@@ -34,6 +34,7 @@ from django_pgqueue.core.conf import (
 )
 from django_pgqueue.core.edits import positional_names
 from django_pgqueue.core.history import HistoryEntry, read_history
+from django_pgqueue.core.jsonb import JsonbEncoder
 from django_pgqueue.core.parsing import Duration
 from django_pgqueue.core.states import FINISHED, LIVE, WAITING, AttemptOutcome, CancelReason, Status
 from django_pgqueue.db.base import unpooled_copy
@@ -44,7 +45,6 @@ from django_pgqueue.exceptions import NoStack
 from django_pgqueue.functions import ClockTimestamp
 
 from .databases import QueueQuerySet, database_of
-from .fields import JSONField
 from .managers import JobManager
 from .querysets import Changed, editor_for, rescheduler_for
 
@@ -60,13 +60,13 @@ class Job(models.Model):
     task_path = models.CharField(
         _("task"), max_length=MAX_TASK_PATH_LENGTH, help_text=_("The dotted path of the task function.")
     )
-    args = JSONField(_("positional arguments"), default=list)
-    kwargs = JSONField(_("keyword arguments"), default=dict)
+    args = models.JSONField(_("positional arguments"), encoder=JsonbEncoder, default=list)
+    kwargs = models.JSONField(_("keyword arguments"), encoder=JsonbEncoder, default=dict)
     # Which strings in the arguments are UUIDs, dates and so on; see `core.typed_values`.
-    arg_types = JSONField(_("argument types"), null=True, blank=True)
-    metadata = JSONField(_("metadata"), null=True, blank=True)
+    arg_types = models.JSONField(_("argument types"), encoder=JsonbEncoder, null=True, blank=True)
+    metadata = models.JSONField(_("metadata"), encoder=JsonbEncoder, null=True, blank=True)
     # The metadata before the task first saved it, for run_again().
-    initial_metadata = JSONField(_("initial metadata"), null=True, blank=True)
+    initial_metadata = models.JSONField(_("initial metadata"), encoder=JsonbEncoder, null=True, blank=True)
     # The trace context of the enqueue; see `execution.tracing`.
     trace = models.TextField(_("trace"), null=True, blank=True, editable=False)
 
@@ -84,7 +84,8 @@ class Job(models.Model):
         _("started at"), null=True, blank=True, help_text=_("When the first attempt started.")
     )
     finished_at = models.DateTimeField(_("finished at"), null=True, blank=True)
-    history = JSONField(_("history"), null=True, blank=True, editable=False)  # see `core.history`
+    # See `core.history`.
+    history = models.JSONField(_("history"), encoder=JsonbEncoder, null=True, blank=True, editable=False)
 
     # Attempts
     attempts = models.IntegerField(
@@ -123,9 +124,9 @@ class Job(models.Model):
     )
 
     # The result
-    return_value = JSONField(_("return value"), null=True, blank=True)
-    return_types = JSONField(_("return types"), null=True, blank=True)
-    progress = JSONField(_("progress"), null=True, blank=True)
+    return_value = models.JSONField(_("return value"), encoder=JsonbEncoder, null=True, blank=True)
+    return_types = models.JSONField(_("return types"), encoder=JsonbEncoder, null=True, blank=True)
+    progress = models.JSONField(_("progress"), encoder=JsonbEncoder, null=True, blank=True)
     last_error = models.TextField(_("last error"), null=True, blank=True)
     cancel_reason = models.CharField(_("cancel reason"), max_length=16, choices=CancelReason, null=True, blank=True)
 
@@ -148,7 +149,7 @@ class Job(models.Model):
 
     # Dependencies; see `db.dependencies.checks`
     on_dependency_failure = models.CharField(_("if a dependency fails"), max_length=16, null=True, blank=True)
-    dependency_wait = JSONField(_("wait for dependencies"), null=True, blank=True)
+    dependency_wait = models.JSONField(_("wait for dependencies"), encoder=JsonbEncoder, null=True, blank=True)
     is_watched = models.BooleanField(_("watched by a dependent job"), null=True, blank=True)
 
     objects: ClassVar[JobManager[Self]] = JobManager()

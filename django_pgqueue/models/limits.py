@@ -9,11 +9,11 @@ from django_pgqueue.core.conf import (
     MAX_QUEUE_NAME_LENGTH,
     MAX_TASK_PATH_LENGTH,
 )
+from django_pgqueue.core.jsonb import JsonbEncoder
 from django_pgqueue.core.limits import LAST_RANK
 from django_pgqueue.functions import ClockTimestamp, RandomUUID
 
 from .databases import QueueQuerySet
-from .fields import JSONField
 
 
 class LaneCall(models.Model):
@@ -36,7 +36,7 @@ class LaneCall(models.Model):
     job_id = models.BigIntegerField(_("job"), db_default=0, null=True)
     max_running = models.SmallIntegerField(_("max running"), null=True, blank=True)
     starts_per_second = models.FloatField(_("starts per second"), null=True, blank=True)
-    override = JSONField(_("override"), null=True, blank=True)
+    override = models.JSONField(_("override"), encoder=JsonbEncoder, null=True, blank=True)
 
     objects = QueueQuerySet.as_manager()
 
@@ -119,7 +119,7 @@ class DeferredCall(models.Model):
     job_id = models.BigIntegerField(_("job"))  # reserved for the job that it becomes
     task_path = models.CharField(_("task"), max_length=MAX_TASK_PATH_LENGTH)
     job_key = models.CharField(_("job key"), max_length=MAX_JOB_KEY_LENGTH)
-    columns = JSONField(_("columns of the job"))
+    columns = models.JSONField(_("columns of the job"), encoder=JsonbEncoder)
     max_delay = models.FloatField(_("max delay in seconds"), null=True, blank=True)
     created_at = models.DateTimeField(_("created at"), db_default=ClockTimestamp())
 

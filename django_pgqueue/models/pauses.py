@@ -12,6 +12,7 @@ from django_pgqueue import registry
 from django_pgqueue.core.backends import ConfiguredBackend, our_backends
 from django_pgqueue.core.conf import MAX_QUEUE_NAME_LENGTH
 from django_pgqueue.core.errors import storable_text
+from django_pgqueue.core.jsonb import JsonbEncoder
 from django_pgqueue.core.states import Status
 from django_pgqueue.core.text import manage_command
 from django_pgqueue.db.controls import paused_tasks
@@ -19,7 +20,6 @@ from django_pgqueue.db.controls.paused_tasks import current_path
 from django_pgqueue.functions import ClockTimestamp
 
 from .databases import QueueQuerySet
-from .fields import JSONField
 from .jobs import Job
 from .statuses import stored_statuses
 from .task_paths import paths_called, resolve_task_name, task_hint, task_paths
@@ -41,7 +41,7 @@ class Pause(models.Model):
     paused_at = models.DateTimeField(_("paused at"), db_default=ClockTimestamp())
     until = models.DateTimeField(_("until"), null=True, blank=True)
     # The names of the workers that have acknowledged the pause. Workers of earlier releases never do.
-    heeded_by = JSONField(_("acknowledged by"), default=list)
+    heeded_by = models.JSONField(_("acknowledged by"), encoder=JsonbEncoder, default=list)
     # NULL unless the pause is an outage; see `db.controls.paused_queues`.
     probe_at = models.DateTimeField(_("next probe at"), null=True, blank=True)
 
@@ -70,7 +70,7 @@ class TaskPause(models.Model):
     note = models.TextField(_("note"), blank=True)
     paused_at = models.DateTimeField(_("paused at"), db_default=ClockTimestamp())
     until = models.DateTimeField(_("until"), null=True, blank=True)
-    acknowledged_by = JSONField(_("acknowledged by"), default=list)  # the names of workers
+    acknowledged_by = models.JSONField(_("acknowledged by"), encoder=JsonbEncoder, default=list)  # the names of workers
 
     objects = QueueQuerySet.as_manager()
 

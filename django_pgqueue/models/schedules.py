@@ -21,10 +21,10 @@ from django_pgqueue import registry
 from django_pgqueue.compat import Task, alters_data
 from django_pgqueue.core.backends import our_backends
 from django_pgqueue.core.conf import MAX_QUEUE_NAME_LENGTH, MAX_TASK_PATH_LENGTH, shared_notify_mode
+from django_pgqueue.core.jsonb import JsonbEncoder, dump_jsonb
 from django_pgqueue.core.keys import Keys
 from django_pgqueue.core.parsing import Duration, parse_boolean, parse_choice
 from django_pgqueue.core.scheduled_calls import MAX_ARGUMENT_LENGTH
-from django_pgqueue.core.serialization import dump_jsonb
 from django_pgqueue.db.base import fetch
 from django_pgqueue.db.enqueue import Inserted, insert_job
 from django_pgqueue.db.job_columns import NewJob
@@ -33,7 +33,6 @@ from django_pgqueue.schedules import MAX_EXPRESSION_LENGTH, Missed, Skipped, Tim
 
 from . import calls
 from .databases import QueueQuerySet, database_of
-from .fields import JSONField
 
 logger = logging.getLogger("django_pgqueue")
 
@@ -58,8 +57,8 @@ class Schedule(models.Model):
     task_path = models.CharField(
         _("task"), max_length=MAX_TASK_PATH_LENGTH, help_text=_("The dotted path of the task function.")
     )
-    args = JSONField(_("positional arguments"), default=list, blank=True)
-    kwargs = JSONField(_("keyword arguments"), default=dict, blank=True)
+    args = models.JSONField(_("positional arguments"), encoder=JsonbEncoder, default=list, blank=True)
+    kwargs = models.JSONField(_("keyword arguments"), encoder=JsonbEncoder, default=dict, blank=True)
     queue_name = models.CharField(_("queue"), max_length=MAX_QUEUE_NAME_LENGTH)
     priority = models.SmallIntegerField(_("priority"), default=0, help_text=_("From -100 to 100; higher runs first."))
     max_attempts = models.IntegerField(_("max attempts"), default=5, validators=[MinValueValidator(1)])
@@ -86,7 +85,7 @@ class Schedule(models.Model):
         _("may overlap"), default=False, help_text=_("Whether to enqueue a job while an earlier one is unfinished.")
     )
     # The optional columns of its jobs (see `core.scheduled_calls`); NULL if they have none.
-    keys = JSONField(_("keys"), null=True, blank=True, editable=False)
+    keys = models.JSONField(_("keys"), encoder=JsonbEncoder, null=True, blank=True, editable=False)
     is_enabled = models.BooleanField(_("enabled"), default=True)
     changed_at = models.DateTimeField(_("changed at"), db_default=ClockTimestamp(), editable=False)
     # Set when no worker declares the schedule any more.
@@ -305,7 +304,7 @@ class Declaration(models.Model):
 
     id = models.BigAutoField(_("id"), primary_key=True)
     worker = models.CharField(_("worker"), max_length=255)
-    definitions = JSONField(_("definitions"))
+    definitions = models.JSONField(_("definitions"), encoder=JsonbEncoder)
     is_complete = models.BooleanField(_("complete"))
     declared_at = models.DateTimeField(_("declared at"), db_default=ClockTimestamp())
 

@@ -10,6 +10,7 @@ from django.utils import timezone
 from django.utils.translation import gettext_lazy as _
 
 from django_pgqueue.compat import alters_data
+from django_pgqueue.core.jsonb import JsonbEncoder
 from django_pgqueue.db.base import is_lock_conflict, sqlstate_of
 from django_pgqueue.db.batches import bounded_waits
 from django_pgqueue.db.workers import CLOCK_TOLERANCE_SECONDS, MAX_WAIT_SECONDS, SILENT_AFTER_SECONDS
@@ -17,7 +18,6 @@ from django_pgqueue.exceptions import DrainNotSupported, WorkerBusy
 from django_pgqueue.functions import ClockTimestamp
 
 from .databases import QueueQuerySet, database_of, jobs_database
-from .fields import JSONField
 from .querysets import EachBatch
 
 WorkerState = Literal["active", "draining", "drained", "unresponsive", "between_runs"]
@@ -122,7 +122,7 @@ class Worker(models.Model):
     # NULL for workers of earlier releases, which did not report it.
     backend = models.CharField(_("backend"), max_length=128, null=True, blank=True)
     queues = models.TextField(_("queues"))
-    serves = JSONField(_("served queues"), null=True, blank=True)
+    serves = models.JSONField(_("served queues"), encoder=JsonbEncoder, null=True, blank=True)
     concurrency = models.IntegerField(
         _("concurrency"), help_text=_("How many jobs the worker can run at the same time.")
     )
@@ -137,9 +137,9 @@ class Worker(models.Model):
         help_text=_("When the worker's slowest control loop last completed its database work."),
     )
     # Maps the id of each job that the database refuses to write to the reason, or NULL. See `worker.quarantine`.
-    refused = JSONField(_("refused jobs"), null=True, blank=True)
+    refused = models.JSONField(_("refused jobs"), encoder=JsonbEncoder, null=True, blank=True)
     # The reply to a stack request, until the requester has read it. See `db.monitoring.stacks`.
-    stack = JSONField(_("stack"), null=True, blank=True)
+    stack = models.JSONField(_("stack"), encoder=JsonbEncoder, null=True, blank=True)
     # Set and cleared by operators. See `worker.maintenance.pause_watcher`.
     drained_at = models.DateTimeField(_("drained at"), null=True, blank=True)
     # False once the worker has obeyed a drain. NULL for earlier releases, which ignore it.
@@ -147,7 +147,7 @@ class Worker(models.Model):
     # See `db.workers.RELEASE`. NULL for 0.3.0 and earlier.
     release = models.SmallIntegerField(_("release"), null=True, blank=True)
     # The error of each maintenance routine that keeps failing, by name, or NULL. See `worker.maintenance.routines`.
-    failing_routines = JSONField(_("failing routines"), null=True, blank=True)
+    failing_routines = models.JSONField(_("failing routines"), encoder=JsonbEncoder, null=True, blank=True)
     # Set by ``runworker --burst --interval``. Such a worker keeps its row when it exits, until the next run starts.
     run_interval = models.FloatField(_("seconds between runs"), null=True, blank=True)
     stopped_at = models.DateTimeField(_("stopped at"), null=True, blank=True)

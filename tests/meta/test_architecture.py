@@ -132,7 +132,7 @@ def test_only_one_module_reads_the_frames_of_other_threads():
 
 def test_json_for_the_database_is_written_in_one_way():
     """With its defaults, json.dumps() writes escapes that a database with the encoding SQL_ASCII rejects."""
-    other_ways = re.compile(r"json\.dumps\((?!.*ensure_ascii=False)|= models\.JSONField\(")
+    other_ways = re.compile(r"json\.dumps\((?!.*ensure_ascii=False)|= models\.JSONField\((?!\s*.*JsonbEncoder)")
 
     assert [name for name in names_of("db", "models") if other_ways.search(MODULES[name].read_text())] == []
 

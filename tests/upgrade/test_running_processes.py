@@ -20,7 +20,8 @@ def test_a_released_process_keeps_sending_jobs_after_the_installation(site, rele
     site.python("web_process.py", "migrate")
     (site.folder / "django_pgqueue").rename(site.folder / "next")
     site.install(release)
+    more = [] if release == "0.10.0" else ["admin", "check_migrations"]  # They need modules that have moved since.
 
-    output = site.python("web_process.py", "enqueue", "celery", REPLACEMENT="next")
+    output = site.python("web_process.py", "enqueue", "celery", *more, REPLACEMENT="next")
 
     assert "Traceback" not in output

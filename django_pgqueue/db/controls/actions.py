@@ -19,9 +19,9 @@ from django_pgqueue import registry
 from django_pgqueue.core.conf import shared_notify_mode
 from django_pgqueue.core.errors import get_class_path, truncate
 from django_pgqueue.core.history import MAX_HISTORY_ENTRIES, MAX_OPERATOR_CHARS
+from django_pgqueue.core.jsonb import dump_jsonb
 from django_pgqueue.core.keys import REPLACING
 from django_pgqueue.core.parsing import parse_boolean
-from django_pgqueue.core.serialization import dump_jsonb
 from django_pgqueue.core.states import LIVE, WAITING, Status
 from django_pgqueue.core.task_options import options_of
 from django_pgqueue.db.attempts import RECORD_SQL, Record, record_parameters

@@ -8,8 +8,8 @@ from typing import ClassVar, NamedTuple
 from django_pgqueue import registry
 from django_pgqueue.core import serialization
 from django_pgqueue.core.edits import Call, Edit, edited_keys
+from django_pgqueue.core.jsonb import dump_jsonb
 from django_pgqueue.core.keys import REPLACING, Group, Keys
-from django_pgqueue.core.serialization import dump_jsonb
 from django_pgqueue.core.states import WAITING, Status
 from django_pgqueue.core.task_options import options_of
 from django_pgqueue.db.base import Connection, fetch

@@ -29,7 +29,7 @@ from contextlib import nullcontext
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from django_pgqueue.core.serialization import dump_jsonb
+from django_pgqueue.core.jsonb import dump_jsonb
 from django_pgqueue.db.base import Connection, change, fetch
 from django_pgqueue.db.batches import savepoint, write_isolating_errors
 

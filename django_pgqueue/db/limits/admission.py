@@ -23,8 +23,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
+from django_pgqueue.core.jsonb import dump_jsonb
 from django_pgqueue.core.limits import FIRST_RANK, LAST_RANK, OVERRIDE_RANK, Decision, decide
-from django_pgqueue.core.serialization import dump_jsonb
 from django_pgqueue.db import deferred_calls
 from django_pgqueue.db.base import Connection, change, defer, fetch
 from django_pgqueue.db.batches import savepoint, write_isolating_errors

@@ -15,9 +15,9 @@ from hashlib import blake2b
 from typing import Any, NamedTuple
 from uuid import UUID
 
+from django_pgqueue.core.jsonb import dump_jsonb
 from django_pgqueue.core.keys import Group
 from django_pgqueue.core.limits import FAR_FUTURE, LAST_RANK, OVERRIDE_RANK
-from django_pgqueue.core.serialization import dump_jsonb
 from django_pgqueue.db.base import Connection, change, fetch
 from django_pgqueue.db.notifications import notify_queues_sql
 

@@ -4,8 +4,8 @@ import json
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
+from django_pgqueue.core.jsonb import dump_jsonb
 from django_pgqueue.core.keys import Group, Keys
-from django_pgqueue.core.serialization import dump_jsonb
 from django_pgqueue.db.base import Connection, fetch
 from django_pgqueue.db.notifications import notify_queues_sql
 

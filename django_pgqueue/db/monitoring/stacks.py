@@ -10,7 +10,7 @@ import secrets
 import time
 from typing import Any
 
-from django_pgqueue.core.serialization import dump_jsonb
+from django_pgqueue.core.jsonb import dump_jsonb
 from django_pgqueue.db.base import Connection, change, fetch
 
 STACK_CHANNEL = "django_pgqueue_stack"  # the payload is a JSON object with a job id and a token

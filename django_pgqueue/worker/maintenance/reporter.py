@@ -11,7 +11,7 @@ from dataclasses import asdict, dataclass, field
 import psycopg
 
 from django_pgqueue.core import clock
-from django_pgqueue.core.serialization import dump_jsonb
+from django_pgqueue.core.jsonb import dump_jsonb
 from django_pgqueue.db import workers
 from django_pgqueue.worker.config import WorkerConfig
 from django_pgqueue.worker.ipc.process import ChildProcess

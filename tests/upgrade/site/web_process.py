@@ -34,6 +34,13 @@ def migrate():
     call_command("migrate", verbosity=0)
 
 
+def check_migrations():
+    """As a readiness probe may do."""
+    from django.db.migrations.loader import MigrationLoader
+
+    MigrationLoader(None)
+
+
 def enqueue():
     from parcels.tasks import scan, weigh
 
