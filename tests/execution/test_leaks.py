@@ -169,9 +169,8 @@ def test_an_abandoned_signal_does_not_pass_its_context_to_the_job_that_frees_it(
             assert Job.objects.get(pk=result.id).return_value == ["public", "en-us", later.module_path]
 
 
-@pytest.mark.skipif(django.VERSION < (6, 1), reason="Earlier versions give each async receiver its own context.")
 @pytest.mark.parametrize("fails", [False, True])
-def test_a_receiver_still_passes_its_context_to_the_sender(fails):
+def test_a_receiver_passes_its_context_to_the_sender_as_in_plain_django(fails):
     patch_context_restore()
     signal = Signal()
 
@@ -187,7 +186,8 @@ def test_a_receiver_still_passes_its_context_to_the_sender(fails):
 
     signal.connect(receiver)
 
-    assert asyncio.run(send()) == "green"
+    # Earlier versions give each async receiver its own context.
+    assert asyncio.run(send()) == ("green" if django.VERSION >= (6, 1) else "public")
 
 
 def test_a_coroutine_that_the_stopped_loop_leaves_pending_does_not_pass_on_its_context(make_slots, monkeypatch):
