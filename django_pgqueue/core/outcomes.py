@@ -380,13 +380,9 @@ def _record_of_member(member: BaseException, group: BaseException) -> ErrorRecor
 
 
 def _with_exit_note(record: ErrorRecord) -> ErrorRecord:
-    """The traceback gets the note too, because Django's ``TaskError`` has no message."""
+    """The traceback stays as other backends store it, because callers read its last line."""
     message = f"{record.message} ({EXIT_NOTE})" if record.message else EXIT_NOTE
-    return replace(
-        record,
-        message=errors.truncate(message, MAX_MESSAGE_CHARS),
-        traceback=errors.truncate(f"{record.traceback}{EXIT_NOTE}\n", MAX_TRACEBACK_CHARS),
-    )
+    return replace(record, message=errors.truncate(message, MAX_MESSAGE_CHARS))
 
 
 def _mapped_class(error: BaseException, options: TaskOptions) -> type[BaseException]:

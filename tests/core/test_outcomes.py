@@ -1,5 +1,6 @@
 """Which outcome an attempt has, given what its task raised."""
 
+from dataclasses import replace
 from itertools import combinations
 
 import pytest
@@ -167,8 +168,7 @@ def test_the_error_of_an_exit_says_why_it_is_a_failure(args, start, attempts):
     record = outcome(error, JOB._replace(attempts=attempts)).error
 
     assert record.message.startswith(f"{start} in a task is a failure, even with status 0")
-    assert record.traceback.startswith(f"{plain.traceback}sys.exit() in a task is a failure")
-    assert (record.class_path, record.fingerprint) == (plain.class_path, plain.fingerprint)
+    assert replace(record, message=plain.message) == plain
 
 
 def test_an_exit_that_cancels_its_job_is_not_called_a_failure():
