@@ -4,13 +4,18 @@ from typing import TYPE_CHECKING
 
 from django import template
 
-from ..core.text import worker_command_name
-
 if TYPE_CHECKING:
     from django_pgqueue.admin.overview.page import Overview
 
 register = template.Library()
-register.simple_tag(worker_command_name, name="pgqueue_worker_command")
+
+
+@register.simple_tag
+def pgqueue_worker_command() -> str:
+    # Imported late: a running process of 0.10.0 lacks this name, and may load this file for any of its templates.
+    from django_pgqueue.core.text import worker_command_name
+
+    return worker_command_name()
 
 
 @register.simple_tag(takes_context=True)

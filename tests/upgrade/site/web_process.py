@@ -77,6 +77,13 @@ def celery():
     assert task_backends["default"].get_result(str(sent[0].pk)).task.module_path == "celery:sort"
 
 
+def render():
+    """The first template makes Django import the template libraries of all apps."""
+    from django.template import engines
+
+    assert engines["django"].from_string("{{ page }}").render({"page": "Home"}) == "Home"
+
+
 def admin():
     from django.contrib.admin import site
     from django.contrib.auth.models import User
