@@ -1,5 +1,6 @@
 """Error messages for code that treats a task as one of Celery's."""
 
+import dis
 import linecache
 import re
 import sys
@@ -96,7 +97,15 @@ def _is_called(code: CodeType, offset: int) -> bool:
     if line_number is None or end is None:
         return False
     line = linecache.getline(code.co_filename, line_number).encode()
-    return line[: end + 1].endswith(b".delay(")
+    return line[: end + 1].endswith(b".delay(") if line else _loads_method(code, offset)
+
+
+def _loads_method(code: CodeType, offset: int) -> bool:
+    """A shell's input has no source. In a module, this would miss calls on imported names, which compile otherwise."""
+    operation, argument = code.co_code[offset : offset + 2]
+    if sys.version_info < (3, 12):
+        return dis.opname[operation] == "LOAD_METHOD"
+    return dis.opname[operation] == "LOAD_ATTR" and bool(argument & 1)
 
 
 def _refuse_delay(name: str, /, *args: Any, **kwargs: Any) -> NoReturn:

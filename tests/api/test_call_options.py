@@ -201,6 +201,14 @@ def test_celerys_methods_say_what_to_write():
     assert debounced.delay.total_seconds() == 1
 
 
+def test_delay_says_what_to_write_in_a_shell():
+    names = {"step": tasks.step}
+
+    with pytest.raises(TypeError, match=r"Write step\.enqueue\(\.\.\.\)"):
+        eval("step.delay(1)", names)
+    assert eval("[step.delay, str(step.delay), getattr(step, 'delay')]", names) == [None, "None", None]
+
+
 def test_a_decorator_without_wraps_is_named_as_the_cause():
     def logged(function):
         def wrapper(*args):
