@@ -678,7 +678,7 @@ def run(world, examples, **changes):
     )
 
 
-@pytest.mark.parametrize("examples", [30, pytest.param(120, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("examples", [30, pytest.param(120, marks=[pytest.mark.slow, pytest.mark.extended])])
 def test_operations_match_the_model(world, examples):
     """
     The examples are deterministic, so failures are reproducible. ``MODEL_EXAMPLES=500`` runs that many random ones

@@ -196,6 +196,7 @@ def releases():
     return here("SELECT sum(claim_version / 2)::int FROM django_pgqueue_job WHERE queue_name = 'messages'")[0][0]
 
 
+@pytest.mark.extended
 def test_messages_arrive_in_order_despite_broker_and_worker_crashes(rabbit, arrived, start_worker):
     def start():
         return start_worker(BROKER_URL=rabbit.url, LEASE_SECONDS="6", POLL_SECONDS="0.05", BACKOFF="0").wait_ready()

@@ -123,6 +123,7 @@ def test_wheel_declares_dependencies(wheel):
     }
 
 
+@pytest.mark.extended
 @pytest.mark.django_db
 def test_tutorial_works_with_wheel_in_clean_environment(wheel, tmp_path):
     programs = install(tmp_path / "clean-env", str(wheel), "psycopg[binary]")

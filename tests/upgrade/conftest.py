@@ -9,6 +9,11 @@ from tests.support.projects import Project, new_database
 from tests.support.releases import RELEASES, extract_package
 
 
+def release_case(release, *values):
+    """Return a test's parameters. Only the last release is tested for every change."""
+    return pytest.param(release, *values, marks=[] if release == [*RELEASES][-1] else [pytest.mark.extended])
+
+
 class Site:
     """A copy of the project in site/, with its own database and its own installation of the package."""
 

@@ -15,6 +15,8 @@ from tests.support.app.cancel_tasks import raises
 from tests.support.helpers import here, row, wait_until
 from tests.support.releases import RELEASES
 
+from .conftest import release_case
+
 pytestmark = [pytest.mark.history, pytest.mark.usefixtures("in_english")]
 
 FOLD = """
@@ -63,15 +65,15 @@ def test_a_released_worker_that_ignores_a_feature_is_reported(site, start_worker
 @pytest.mark.parametrize(
     ("release", "number"),
     [
-        ("0.3.0", None),
-        ("0.4.0", 4),
-        ("0.5.0", 5),
-        ("0.6.0", 6),
-        ("0.7.0", 7),
-        ("0.8.0", 8),
-        ("0.9.0", 9),
-        ("0.10.0", 10),
-        ("0.11.0", 11),
+        release_case("0.3.0", None),
+        release_case("0.4.0", 4),
+        release_case("0.5.0", 5),
+        release_case("0.6.0", 6),
+        release_case("0.7.0", 7),
+        release_case("0.8.0", 8),
+        release_case("0.9.0", 9),
+        release_case("0.10.0", 10),
+        release_case("0.11.0", 11),
     ],
 )
 def test_a_recent_worker_runs_beside_a_current_one_without_a_problem(site, start_worker, release, number):

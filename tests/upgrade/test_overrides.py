@@ -4,7 +4,7 @@ import pytest
 
 from tests.support.helpers import sql, wait_until
 
-pytestmark = pytest.mark.history
+pytestmark = [pytest.mark.history, pytest.mark.extended]
 
 JOBS = 200
 

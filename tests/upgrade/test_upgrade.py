@@ -28,6 +28,8 @@ from tests.support.old_workers import Parcel
 from tests.support.probes import free_port, probe
 from tests.support.releases import RELEASES
 
+from .conftest import release_case
+
 MAX_JOBS = 3
 LAST_RELEASE = [*RELEASES][-1]
 
@@ -37,7 +39,7 @@ def is_alone(children):
 
 
 @pytest.mark.history
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", [release_case(release) for release in RELEASES])
 def test_a_released_supervisor_runs_children_of_the_current_package(site, start_worker, release):
     site.install(release)
     site.migrate()
