@@ -40,6 +40,8 @@ def browser():
     as_root = ["--no-sandbox"] if os.geteuid() == 0 else []
     with pytest.MonkeyPatch.context() as patch, playwright_api.sync_playwright() as playwright:
         patch.setenv("DJANGO_ALLOW_ASYNC_UNSAFE", "1")
+        for action in ("click", "press"):
+            patch.setattr(playwright_api.Locator, action, _then_wait_for_page(getattr(playwright_api.Locator, action)))
         chromium = playwright.chromium.launch(executable_path=path, args=FLAGS + as_root)
         yield chromium
         chromium.close()
@@ -134,6 +136,19 @@ def violations(page):
 
     page.evaluate(Axe().axe_script)
     return page.evaluate(FIND_VIOLATIONS)
+
+
+def _then_wait_for_page(action):
+    """
+    Make an action that opens a page return when that page has loaded, as ``goto()`` does. Playwright returns at the
+    start of the response, so a test would examine half of the page, or use a control whose script hasn't run.
+    """
+
+    def act(locator, *args, **options):
+        action(locator, *args, **options)
+        locator.page.wait_for_load_state()
+
+    return act
 
 
 def _foreign(url, base_url):
