@@ -299,7 +299,8 @@ def _warn_about_memory_limit(megabytes: int | None) -> None:
 
 def _warn_about_patterns(config: WorkerConfig) -> None:
     declared = get_backend(config.backend).queues
-    for flag, names in (("--queue", config.queues.named), ("--exclude-queue", config.queues.excluded)):
+    queues = config.queues.for_display(declared)
+    for flag, names in (("--queue", queues.named), ("--exclude-queue", queues.excluded)):
         for name in names:
             if name not in declared and (hint := pattern_hint(name)):
                 logger.warning("%s matches only a queue that is called %r.%s", flag, name, hint)

@@ -8,6 +8,7 @@ from django.db.models import Q, QuerySet
 from django_pgqueue.core.parsing import did_you_mean
 from django_pgqueue.core.states import Status
 from django_pgqueue.models import Worker
+from django_pgqueue.models.workers import describe_queues
 
 from ..arguments import as_list
 from .base import Invocation, add_subcommand, table
@@ -78,7 +79,7 @@ def _row(command: Invocation, worker: Any) -> dict[str, Any]:
         "state": worker.state(has_jobs=running > 0),
         "running": running,
         "slots": worker.concurrency,
-        "queues": worker.queues,
+        "queues": worker.queues if command.options["json"] else describe_queues(worker),
         "started_at": worker.started_at,
         "seen_at": worker.seen_at,
         "drained_at": worker.drained_at,
