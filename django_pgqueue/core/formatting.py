@@ -4,8 +4,8 @@ import math
 from collections.abc import Sequence
 from datetime import datetime, timedelta
 
+from django.utils import timezone
 from django.utils.formats import date_format, number_format
-from django.utils.timezone import is_aware, localtime
 from django.utils.translation import get_language, gettext
 
 MINUTE, HOUR, DAY = 60, 3_600, 86_400
@@ -39,13 +39,20 @@ def format_count(count: int) -> str:
 
 def to_local_time(timestamp: datetime) -> datetime:
     """Convert *timestamp* to the current time zone. Naive values (USE_TZ = False) are already local."""
-    return localtime(timestamp) if is_aware(timestamp) else timestamp
+    return timezone.localtime(timestamp) if timezone.is_aware(timestamp) else timestamp
 
 
 def format_timestamp(timestamp: datetime) -> str:
     """Return the local date and time. It uses the 24-hour clock, because "p.m." would clash with punctuation."""
     local = to_local_time(timestamp)
-    return f"{date_format(local, 'SHORT_DATE_FORMAT')} {local:%H:%M}"
+    return f"{date_format(local)}, {local:%H:%M}"
+
+
+def format_time(timestamp: datetime) -> str:
+    """Like `format_timestamp`, but without the date if that is today."""
+    local = to_local_time(timestamp)
+    is_today = local.date() == to_local_time(timezone.now()).date()
+    return f"{local:%H:%M}" if is_today else format_timestamp(timestamp)
 
 
 def format_duration(seconds: float) -> str:

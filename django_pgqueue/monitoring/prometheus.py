@@ -29,7 +29,10 @@ MAX_QUEUES = 200
 
 # Per-queue gauges: metric name -> (help text, value getter).
 GAUGES = {
-    "pgqueue_due_jobs": ("Jobs that are ready to run, capped at 10000.", lambda queue: queue.due),
+    "pgqueue_due_jobs": (
+        "Pending jobs that are due, even in a paused queue, capped at 10000.",
+        lambda queue: queue.due,
+    ),
     "pgqueue_blocked_jobs": ("Due jobs blocked by an order key or a limit, capped at 10000.", lambda q: q.blocked),
     "pgqueue_jobs_waiting_for_dependencies": (
         "Due jobs whose dependencies have not finished, capped at 10000.",

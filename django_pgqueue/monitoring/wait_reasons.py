@@ -31,7 +31,7 @@ class Message(NamedTuple):
         return self.template.format(**self.values)
 
 
-def wait_reason(job: Job) -> Message | None:
+def wait_reason(job: Job, *, with_override: bool = True) -> Message | None:
     """Return why *job* is blocked, or is held for an effect. Otherwise, return ``None``."""
     if effect_id := holding_effect(job):
         return Message(gettext("Held until the outcome of effect {effect} is recorded."), {"effect": effect_id})
@@ -44,6 +44,8 @@ def wait_reason(job: Job) -> Message | None:
     if override is None:
         return _reason_in_group(job, job.lane, declared)
     reason = _reason_in_group(job, job.lane, override.limits.applied_to(declared))
+    if not with_override:
+        return reason
     override = override._replace(group=call_of(job).scrub(override.group))
     return Message(reason.template + " {override}", {**reason.values, "override": describe_override(override)})
 

@@ -126,6 +126,8 @@ def paused_queue(pause: QueuePause, backend: str) -> Problem:
         "since": format_timestamp(pause.paused_at),
         "note": f" ({' '.join(pause.note.split())})" if pause.note else "",
     }
+    if pause.until is not None:
+        text += " " + gettext("The pause ends on %(until)s.") % {"until": format_timestamp(pause.until)}
     remedy = with_command(
         gettext("To resume it, run: %(command)s"),
         manage_command("pgqueue resume", pause.queue_name, by=pause.paused_by, backend=backend),

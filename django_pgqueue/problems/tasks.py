@@ -3,7 +3,6 @@
 from collections.abc import Iterator, Sequence
 from datetime import datetime
 
-from django.utils import timezone
 from django.utils.translation import gettext, ngettext
 
 from django_pgqueue import registry
@@ -13,8 +12,8 @@ from django_pgqueue.core.formatting import (
     capped,
     format_count,
     format_duration,
+    format_time,
     format_timestamp,
-    to_local_time,
 )
 from django_pgqueue.core.task_options import effective_timeout
 from django_pgqueue.core.text import manage_command
@@ -29,13 +28,13 @@ def failing_tasks(tasks: Sequence[FailingTask]) -> Iterator[Problem]:
     """Yield a problem for each failing task, exception class and HTTP status."""
     for task in tasks:
         text = ngettext(
-            "%(task)s has failed %(count)s time, at %(since)s: %(error)s.",
-            "%(task)s has failed %(count)s times since %(since)s: %(error)s.",
+            "%(task)s had %(count)s failed attempt, at %(since)s: %(error)s.",
+            "%(task)s has had %(count)s failed attempts since %(since)s: %(error)s.",
             task.failures,
         ) % {
             "task": registry.name_of(task.task_path),
             "count": format_count(AtLeast(task.failures) if task.is_truncated else task.failures),
-            "since": _format_time(task.since),
+            "since": format_time(task.since),
             "error": registry.name_of(task.error_class) + (task.http_status and f" ({task.http_status})"),
         }
         if task.dead_letters:
@@ -59,12 +58,6 @@ def _filter_for_cause(task: FailingTask, tasks: Sequence[FailingTask]) -> dict[s
     if all(task.fingerprints) and (has_statuses or len(task.fingerprints) == 1):
         return {"fingerprint": ",".join(task.fingerprints)}
     return {"error": task.error_class}
-
-
-def _format_time(timestamp: datetime) -> str:
-    local = to_local_time(timestamp)
-    is_today = local.date() == to_local_time(timezone.now()).date()
-    return f"{local:%H:%M}" if is_today else format_timestamp(timestamp)
 
 
 def long_jobs(jobs: Sequence[LongJob]) -> Iterator[Problem]:
@@ -119,7 +112,7 @@ def dead_letters(count: int, last_at: datetime) -> Problem:
         "%(count)s job failed permanently at %(time)s.",
         "%(count)s jobs failed permanently, most recently at %(time)s.",
         count,
-    ) % {"count": format_count(capped(count, COUNT_LIMIT)), "time": _format_time(last_at)}
+    ) % {"count": format_count(capped(count, COUNT_LIMIT)), "time": format_time(last_at)}
     remedy = gettext("Requeue the jobs that are still needed, and discard the rest.")
     return Problem("dead_letters", Severity.INFO, text, remedy, jobs_page(status="failed"))
 

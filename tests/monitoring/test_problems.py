@@ -81,7 +81,7 @@ def test_failing_task_is_reported_with_exception():
 
     [problem] = problems("failing_task")
 
-    assert re.fullmatch(r"refuse_order has failed 3 times since \d\d:\d\d: ValueError\.", problem.text)
+    assert re.fullmatch(r"refuse_order has had 3 failed attempts since \d\d:\d\d: ValueError\.", problem.text)
     assert "requeue --status failed --task tests.support.app.tasks.refuse_order" in problem.remedy
     assert problem.link.query["status"] == "failed"
 
@@ -120,7 +120,7 @@ def test_frequently_failing_task_does_not_hide_others(status, attempt):
 
     found = [problem.text.partition(",")[0] for problem in problems("failing_task") if "flood" not in problem.text]
 
-    assert found == [f"{name} has failed 1 time" for name in ("blocked", "failed", "pending")]
+    assert found == [f"{name} had 1 failed attempt" for name in ("blocked", "failed", "pending")]
 
 
 def test_failures_before_requeue_do_not_count():
