@@ -1,4 +1,4 @@
-"""The values in docs/reference/limits.md match the constants in the code."""
+"""The manual's tables of limits and timings match the constants in the code."""
 
 import re
 
@@ -27,11 +27,11 @@ from django_pgqueue.worker.child import in_flight, lifecycle
 from django_pgqueue.worker.child.startup import imports
 from django_pgqueue.worker.claiming import prefetch
 from django_pgqueue.worker.ipc import fork_server
-from django_pgqueue.worker.maintenance import pause_watcher
+from django_pgqueue.worker.maintenance import pause_watcher, recovery
 from django_pgqueue.worker.slots import job, monitor
 from django_pgqueue.worker.slots.stopping import interrupter, programs
 from django_pgqueue.worker.supervisor import hangs, restarts, supervisor
-from tests.support.documents import DOCS, rows
+from tests.support.documents import DOCS, rows, section
 
 LEASE_SECONDS = conf.Options().lease_seconds
 
@@ -82,7 +82,6 @@ VALUES = [
     [publishing.MAX_HEADERS, publishing.MAX_HEADERS_BYTES],
     [broker.CONNECT_SECONDS],
     [broker.CONFIRM_SECONDS],
-    [MAX_PROBE_INTERVAL_SECONDS],
     [consumed_messages.KEPT_SECONDS / 86_400],
     # Admin and commands
     [search.MAX_SEARCH_CHARS],
@@ -95,47 +94,48 @@ VALUES = [
     [MAX_ANSWERED],
     [reports.SAMPLE_ROWS],
     # Claims
-    [LEASE_SECONDS],
-    [LEASE_SECONDS / 3],
-    [LEASE_SECONDS / 3],
-    [conf.Options().poll_seconds],
     [pause_watcher.POLL_INTERVAL_SECONDS],
     [progress.INTERVAL_SECONDS],
-    [in_flight.STALE_SECONDS],
     [paused_tasks.POSTPONE_SECONDS],
     [backoff.UNKNOWN_TASK_DELAY_SECONDS, backoff.MAX_UNKNOWN_TASK_DELAY_SECONDS],
-    [quarantine.FIRST_PAUSE_SECONDS, quarantine.LONGEST_PAUSE_SECONDS],
-    [recovery_delay()],
     # Worker connections
     [server_limit("statement_timeout")],
     [server_limit("lock_timeout")],
     [server_limit("idle_in_transaction_session_timeout")],
     [base.STATEMENT_TIMEOUT_SECONDS * connection.RESPONSE_TIMEOUT_FACTOR],
     [connection.MAX_CONNECT_SECONDS],
-    [reconnect.FIRST_PAUSE_SECONDS, reconnect.LONGEST_PAUSE_SECONDS],
     # Child processes
-    [hangs.LOOP_STALLED_SECONDS],
     [hangs.UNRESPONSIVE_SECONDS],
     [monitor.MAX_BLOCKED_SECONDS],
-    [LEASE_SECONDS / 3],
-    [restarts.FIRST_RESTART_PAUSE_SECONDS, restarts.LONGEST_RESTART_PAUSE_SECONDS],
     [fork_server.LOAD_SECONDS],
-    [imports.IMPORT_SECONDS],
-    [imports.SLOW_SECONDS],
-    [lifecycle.ALERT_SECONDS],
     # Migrations
     [_locking.SHORT_TRY_SECONDS],
     [_locking.LONG_TRY_SECONDS],
     [_locking.MAX_WAIT_SECONDS],
     # Interruptions
-    [query_cancel.CANCEL_SECONDS],
     [job.NOTICE_SECONDS],
     [interrupter.REPEAT_SECONDS],
-    [programs.TERMINATE_SECONDS],
     [GRACE_SECONDS],
     [GRACE_SECONDS],
     [RELOAD_GRACE_SECONDS],
     [lifecycle.INTERRUPT_GRACE_SECONDS],
+    # Architecture
+    [LEASE_SECONDS],
+    [LEASE_SECONDS / 3],
+    [LEASE_SECONDS / 6],
+    [recovery.CONFIRM_SECONDS],
+    [recovery_delay()],
+    [in_flight.STALE_SECONDS],
+    [quarantine.FIRST_PAUSE_SECONDS, quarantine.LONGEST_PAUSE_SECONDS],
+    [MAX_PROBE_INTERVAL_SECONDS],
+    [reconnect.FIRST_PAUSE_SECONDS, reconnect.LONGEST_PAUSE_SECONDS],
+    [hangs.LOOP_STALLED_SECONDS],
+    [restarts.FIRST_RESTART_PAUSE_SECONDS, restarts.LONGEST_RESTART_PAUSE_SECONDS],
+    [imports.IMPORT_SECONDS],
+    [imports.SLOW_SECONDS],
+    [lifecycle.ALERT_SECONDS],
+    [query_cancel.CANCEL_SECONDS],
+    [programs.TERMINATE_SECONDS],
     [hangs.KILL_AFTER_SECONDS],
     [supervisor.MAINTENANCE_STOP_SECONDS],
 ]
@@ -143,6 +143,7 @@ VALUES = [
 
 def test_documented_limits_match_the_code():
     text = "\n".join((DOCS / "reference" / page).read_text() for page in ("limits.md", "interruptions.md"))
+    text += "\n" + section(DOCS / "internals" / "architecture.md", "Timings")
 
     for (label, value), expected in zip(rows(text), VALUES, strict=True):
         assert numbers(value) == expected, label
