@@ -3,6 +3,7 @@
 import json
 import logging
 import logging.config
+import sys
 import types
 from contextlib import suppress
 from datetime import timedelta
@@ -19,13 +20,14 @@ from django.db import InternalError, OperationalError, connection, transaction
 from django.utils import timezone
 
 from django_pgqueue import once
+from django_pgqueue.compat import task_finished
 from django_pgqueue.core.outcomes import Succeeded
 from django_pgqueue.execution import attempt
 from django_pgqueue.models import Effect, Job
 from django_pgqueue.schedules import declared
 from django_pgqueue.testing import advance_time, run_jobs
 from tests.support.app import tasks
-from tests.support.documents import DOCS, blocks
+from tests.support.documents import DOCS, blocks, code, section, table
 from tests.support.examples import PACKAGE
 from tests.support.examples import shop as shop
 from tests.support.helpers import (
@@ -39,6 +41,7 @@ from tests.support.helpers import (
     wait_for_waiter,
 )
 from tests.support.rows import insert
+from tests.support.schedules import SchedulingWorker, make_tick
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -263,8 +266,18 @@ class TestIdempotency:
         assert Job.objects.filter(task_path=f"{PACKAGE}.tasks.send_voucher").count() == 1
 
 
+FEED_MODEL = """
+from django.db import models
+
+class Feed(models.Model):
+    url = models.TextField()
+    has_failed = models.BooleanField(default=False)
+"""
+
+
 class TestRetries:
     document = "howto/retries.md"
+    given = (("models", FEED_MODEL),)
 
     def test_the_decorator_sets_the_attempts(self, shop):
         shop.tasks.sync_prices.enqueue()
@@ -276,6 +289,22 @@ class TestRetries:
 
         assert shop.tasks.sync_stock.backoff(ConnectionResetError(), task_result) == 120
         assert shop.tasks.sync_stock.backoff(ValueError(), task_result) is None
+
+    @pytest.mark.parametrize("call", [["/feed"], {"url": "/feed"}])
+    def test_a_server_error_fails_the_import_and_marks_the_feed(self, shop, monkeypatch, request, call):
+        response = mock.Mock(status_code=500, raise_for_status=mock.Mock(side_effect=OSError))
+        monkeypatch.setitem(sys.modules, "requests", mock.Mock(get=lambda url, timeout: response))
+        monkeypatch.setitem(sys.modules, "django.tasks.signals", mock.Mock(task_finished=task_finished))
+        for block in snippets(self.document):
+            if "import_feed" in block.text:
+                run_snippet(block, vars(shop.tasks))
+        request.addfinalizer(lambda: task_finished.disconnect(shop.tasks.mark_failed_imports))
+        shop.models.Feed.objects.create(url="/feed")
+        shop.tasks.import_feed.using(max_attempts=1).enqueue_many([call])
+
+        run_jobs()
+
+        assert shop.models.Feed.objects.get().has_failed
 
 
 class TestPeriodicTasks:
@@ -361,13 +390,31 @@ def test_logging_formatter_handles_records_with_and_without_a_job(caplog):
         exec(compile(block.text, block.place, "exec"), settings)
     configurator = logging.config.DictConfigurator(settings["LOGGING"])
     formatter = configurator.configure_formatter(configurator.config["formatters"]["plain"])
+    job_filter = configurator.configure_filter(configurator.config["filters"]["job"])
     job_id = tasks.refuse_order.enqueue(1).id
+
+    def line_of(record):
+        job_filter.filter(record)
+        return formatter.format(record)
 
     run_jobs()
 
     [retry] = [record for record in caplog.records if record.name == "django_pgqueue"]
-    assert f"WARNING queue=default job={job_id} " in formatter.format(retry)
-    assert formatter.format(logging.makeLogRecord({"msg": "Started."})).endswith("queue=- job=- Started.")
+    assert f"WARNING queue=default Job {job_id} " in line_of(retry)
+    assert line_of(logging.makeLogRecord({"msg": "Started."})).endswith("queue=- Started.")
+
+
+@pytest.mark.parametrize(
+    ("document", "option"), [("howto/middleware.md", "MIDDLEWARE"), ("operations/pgbouncer.md", "REUSE_CONNECTIONS")]
+)
+def test_adding_an_option_keeps_the_queues_of_the_tutorial(document, option):
+    names = {"INSTALLED_APPS": []}
+    run_snippet(blocks(DOCS / "tutorial.md", "python")[0], names)
+
+    run_snippet(snippets(document)[0], names)
+
+    assert names["TASKS"]["default"]["QUEUES"] == ["default", "email"]
+    assert option in names["TASKS"]["default"]["OPTIONS"]
 
 
 class TestLocking:
@@ -493,6 +540,11 @@ class TestMonitoring:
 class TestAlerts:
     document = "operations/alerts.md"
 
+    @pytest.fixture(autouse=True)
+    def _forget_schedules(self):
+        with mock.patch.dict(declared):
+            yield
+
     @pytest.mark.system
     def test_many_dead_letters_are_one_mail(self, shop, settings):
         tasks.refuse_order.enqueue_many([[number] for number in range(40)])
@@ -500,10 +552,26 @@ class TestAlerts:
         run_jobs()
         settings.ADMINS = ["ada@example.com"] if django.VERSION >= (6, 0) else [("Ada", "ada@example.com")]
 
-        shop.tasks.mail_dead_letters.call(scheduled_for=(timezone.now() + timedelta(seconds=1)).isoformat())
+        shop.tasks.mail_dead_letters.call(scheduled_for=(timezone.now() + timedelta(minutes=1)).isoformat())
 
         [message] = mail.outbox
         assert message.body.startswith("40 of tests.support.app.tasks.refuse_order: ")
+
+    def test_the_digest_reports_every_period_after_downtime_and_a_backlog(self, shop):
+        shop.tasks.mail_admins = mock.Mock()
+        tasks.refuse_order.using(max_attempts=1).enqueue_many([[number] for number in range(3)])
+        run_jobs()
+        for job, minutes in zip(Job.objects.all(), (15, 30, 45), strict=True):
+            Job.objects.filter(pk=job.pk).update(finished_at=job.finished_at - timedelta(minutes=minutes))
+        definition = declared[shop.tasks.mail_dead_letters.module_path].definition(max_attempts=1)
+
+        with SchedulingWorker("worker", {"digest": definition}) as worker:
+            worker.work()
+            make_tick("digest", ago=timedelta(hours=1))
+            worker.work()
+        run_jobs(raise_errors=True)
+
+        assert [call.args[1].split()[0] for call in shop.tasks.mail_admins.call_args_list] == ["1", "1", "1"]
 
     @pytest.mark.system
     def test_many_dead_letters_are_one_message_to_slack(self, shop, monkeypatch):
@@ -521,6 +589,22 @@ class TestAlerts:
 
         [request] = sent
         assert "attempt 1 of 1" in json.loads(request.data)["text"]
+
+
+class TestComingFromCelery:
+    def get(self, task, *args):
+        """Run a job, and evaluate the guide's replacement for ``AsyncResult.get()``."""
+        rows = dict(table(section(DOCS / "howto/from-celery.md", "Convert a task")))
+        job_id = task.using(max_attempts=1).enqueue(*args).id
+        run_jobs()
+        return eval(code(rows["`AsyncResult(id).get()`"])[0], {"f": task, "id": job_id})
+
+    def test_the_replacement_for_get_returns_the_value(self):
+        assert self.get(tasks.add, 1, 2) == 3
+
+    def test_the_replacement_for_get_raises_if_the_job_failed(self):
+        with pytest.raises(ValueError, match="Task failed"):
+            self.get(tasks.refuse_order, 1)
 
 
 class TestComingFromRQ:

@@ -10,8 +10,8 @@ import pytest
 from tests.support.documents import DOCS, DOCUMENTS, ROOT, blocks
 
 GUIDES = [ROOT / "README.md", DOCS / "tutorial.md", *sorted([*DOCS.glob("howto/*.md"), *DOCS.glob("operations/*.md")])]
-# Python defines the former, and the settings module of a new project the latter.
-PREDEFINED = {*dir(builtins), "DATABASES", "INSTALLED_APPS"}
+# Python defines the former, and the settings module of a project with this app the latter.
+PREDEFINED = {*dir(builtins), "DATABASES", "INSTALLED_APPS", "TASKS"}
 PLACEHOLDER = re.compile(r"…|path/to|<[a-z][a-z_ -]*>|\b(?i:your)[-_]\w+|git\+\w+://")
 
 

@@ -25,8 +25,8 @@ class TestGuide:
 
     @pytest.mark.system
     def test_examples_pass(self, shop):
-        examples = [value for name, value in vars(shop.tests).items() if name.startswith("test_")]
-        examples.append(async_to_sync(shop.tests.ReceiptTests().test_receipt))
+        examples = [value for name, value in vars(shop.test_tasks).items() if name.startswith("test_")]
+        examples.append(async_to_sync(shop.test_tasks.ReceiptTests().test_receipt))
         assert len(examples) == (DOCS / self.document).read_text().count("def test_")
 
         for example in examples:
