@@ -60,7 +60,7 @@ class Cursors:
         self._ranges: dict[Key, QueueRange] = {}
         self._before_scan: dict[Key, Position] = {}  # previous positions of the cursors that were rewound
         self._claimed: dict[Key, list[Position]] = {}  # the newest jobs that this child has claimed, sorted
-        self._seen_at: dict[Key, float] = {}  # when a scan last saw a job in the range; monotonic
+        self._seen_at: dict[Key, float] = {}  # when a scan or claim last saw a job in the range; monotonic
         self._used_at: dict[Key, tuple[float, float]] = {}  # the last two claims that got a job, in order; monotonic
         self._scanned_at = -inf  # by the database clock
         self._known_until = inf  # unknown ranges may have jobs that are due after this; by the database clock
@@ -93,6 +93,8 @@ class Cursors:
         last = {(job.queue_name, job.priority): (job.available_at, job.id) for job in newest}
         for key in last:
             self._used_at[key] = (self._used_at.get(key, NEVER_USED)[1], clock.now())
+            if key in self._ranges:  # Scans never see the jobs that are claimed as soon as they arrive.
+                self._seen_at[key] = clock.now()
         if self._before_scan and len(jobs) < wanted:
             # The claim read every range to its end. A job that the scan saw but the claim didn't get is locked,
             # possibly for hours, so restore the cursor.

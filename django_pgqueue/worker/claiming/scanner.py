@@ -6,7 +6,7 @@ cheap until a long transaction holds vacuum back; then every scan has to skip al
 bound the cost:
 
 - `ScanThrottle` follows each scan with a pause proportional to its duration, so that a child spends at most about a
-  twentieth of its time scanning.
+  twentieth of its time scanning. An idle child skips the first pauses, because a busy machine also slows a few scans.
 - `Lookback` limits expensive scans to the last few seconds, where nearly all late commits are. Older entries are
   scanned separately, one slice at a time.
 
@@ -43,6 +43,7 @@ MAX_RETRY_SECONDS = 600.0
 # ScanThrottle
 IDLE_FACTOR = 20  # an idle child's pause, as a multiple of the scan's cost
 BUSY_FACTOR = 100  # the same for a busy child
+MAX_SKIPPED_SECONDS = 5.0  # of an idle child's pauses, which it makes up for when it has no reason to scan
 MIN_IDLE_PAUSE_SECONDS = 0.004
 MIN_BUSY_PAUSE_SECONDS = 0.1
 FREE_SECONDS = 0.002  # the duration of a scan without dead entries, which doesn't count as cost
@@ -237,6 +238,7 @@ class ScanThrottle:
         self._processes = processes
         self._may_scan_at = 0.0  # monotonic, like all times here
         self._must_scan_at = 0.0
+        self._pauses_end_at = 0.0  # if none had been skipped
         self._last_took = 0.0
 
     def may_scan(self) -> bool:
@@ -270,7 +272,9 @@ class ScanThrottle:
         """Extend the pause to account for work that took *seconds*."""
         now = clock.now()
         cost = min(max(seconds - FREE_SECONDS, 0.0), MAX_COST_SECONDS)
-        self._may_scan_at = max(self._may_scan_at, now + self._processes * IDLE_FACTOR * cost)
+        skipped_seconds = min(max(self._pauses_end_at - now, 0.0), MAX_SKIPPED_SECONDS)
+        self._pauses_end_at = now + skipped_seconds + self._processes * IDLE_FACTOR * cost
+        self._may_scan_at = max(self._may_scan_at, self._pauses_end_at - MAX_SKIPPED_SECONDS)
         self._must_scan_at = max(self._must_scan_at, now + self._processes * BUSY_FACTOR * cost)
 
 

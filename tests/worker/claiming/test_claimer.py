@@ -92,7 +92,8 @@ def test_the_claimer_goes_idle_when_the_scan_after_a_full_claim_finds_nothing(id
 def test_throttled_scans_do_not_delay_claims(idle, clock):
     """After a full claim there may be more jobs, and claiming is cheaper than scanning for them."""
     ids = enqueue_jobs(2)
-    idle.throttle.add_cost(50.0)
+    for _ in range(2):  # The first pause is skipped.
+        idle.throttle.add_cost(50.0)
     idle.claimer.wake()
 
     assert idle.claim(1) == ids[:1]

@@ -39,12 +39,13 @@ def expensive(monkeypatch):
 # ---- Throttling
 
 
-def test_the_pause_after_a_scan_is_proportional_to_its_cost(clock):
+def test_the_pause_after_a_scan_is_proportional_to_its_cost(clock, monkeypatch):
     """
     The pause is 20 times (idle) or 100 times (busy) the duration beyond 2 ms, times the number of children.
 
     A single slow scan is ignored, and the cost is capped: otherwise twenty children would miss new ranges for minutes.
     """
+    monkeypatch.setattr(scanner, "MAX_SKIPPED_SECONDS", 0.0)
 
     def pauses_after(*durations, processes):
         throttle = ScanThrottle(processes)
@@ -61,7 +62,39 @@ def test_the_pause_after_a_scan_is_proportional_to_its_cost(clock):
         assert pauses_after(*durations, processes=3) == (0.012, 0.3)
 
 
-def test_the_claim_after_a_rewind_counts_as_scan_cost(clock):
+def test_a_few_slow_scans_cause_no_pause_but_lasting_ones_take_a_twentieth_of_the_time(clock):
+    """After two scans of 80 ms on a busy machine, a job in a new range would otherwise wait for 1.6 seconds."""
+    throttle = ScanThrottle()
+
+    def scan_and_pause():
+        clock.now += 0.082
+        throttle.record_scan(0.082)
+        ended, clock.now = clock.now, throttle.later_at
+        return clock.now - ended
+
+    for _ in range(2):
+        pauses = [scan_and_pause() for _ in range(20)]
+        clock.now += scanner.MAX_SKIPPED_SECONDS
+
+        assert pauses[:3] == pytest.approx([0.004] * 3)
+        assert pauses[5:] == pytest.approx([1.6 - 0.082] * 15)
+
+
+def test_a_range_stays_known_while_claims_take_its_jobs_before_scans_see_them(driver, clock):
+    enqueue()
+    driver.claim_all(1)
+
+    for _ in range(3):
+        clock.now += scanner.FORGET_SECONDS * 0.7
+        driver.claim_until_idle()
+        assert list(driver.positions()) == [("default", 0)]
+        job_id = enqueue()
+        driver.claimer.wake()
+        assert driver.claim() == [job_id]
+
+
+def test_the_claim_after_a_rewind_counts_as_scan_cost(clock, monkeypatch):
+    monkeypatch.setattr(scanner, "MAX_SKIPPED_SECONDS", 0.0)
     subject = Scanner(Queues())
     subject.cursors.clock.set(time.time())
     subject.cursors.rewind(scan.QueueRange("default", 0, time.time(), 5, 0.0))
