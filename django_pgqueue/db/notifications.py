@@ -23,7 +23,7 @@ from typing import Any, NamedTuple
 
 from .base import CHANNEL, Connection, execute, fetch
 
-HANDOVER_CHANNEL = "django_pgqueue_handover"  # no payload: a worker has released its locks
+HANDOVER_CHANNEL = "django_pgqueue_handover"  # no payload: a worker has released its locks, or got an awaited one
 FIRST_LEADER_KEY = 1_000  # leader locks use the keys from here up
 ANY_KEY = 64  # the key for workers that serve all queues, all but some, or many
 
@@ -83,7 +83,8 @@ SELECT is_ours, key,
   FROM lead, unnest(%(keys)s::int[]) AS key
 """
 
-WAIT_SQL = f"SELECT pg_advisory_lock({TABLE}, {{key}})"
+# The awaited enqueues didn't notify, and their jobs may be for a worker whose queues only share this lock.
+WAIT_SQL = f"SELECT pg_advisory_lock({TABLE}, {{key}}), pg_notify('{HANDOVER_CHANNEL}', '')"
 
 # Unlock before notifying, so that the notified workers find the locks free.
 RELEASE_SQL = """

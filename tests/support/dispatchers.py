@@ -84,6 +84,10 @@ class Worker(FakeChild):
         """Run iterations until *message* is sent to the child."""
         wait_until(lambda: message in self.run_once(), f"{message!r} to be sent to the child")
 
+    def run_until_handover(self):
+        """Run iterations until this worker is no longer the leader."""
+        wait_until(lambda: self.run_once() is not None and not self.dispatcher.locks.leader_since, "the handover")
+
     def run_until_asleep(self):
         """Run iterations with an idle child until all locks are held."""
         wait_until(lambda: self.idles().run_once() is not None and self.sleeps(), "it to sleep")

@@ -119,10 +119,10 @@ class LoopDriver:
         """The claims that the supervisor knows of."""
         return {state.claim for state in self.claim_table.read()}
 
-    def finish(self, count: int, outcome: Callable[[Claim], Outcome] = Succeeded) -> None:
-        """Finish the next *count* jobs, as slots would."""
+    def finish(self, count: int, outcome: Callable[[Claim], Outcome] = Succeeded, seconds: float = 0.0) -> None:
+        """Finish the next *count* jobs, as slots would after running each for *seconds*."""
         for _ in range(count):
-            self._end(self.slots.take(), outcome)
+            self._end(self.slots.take(), outcome, seconds)
 
     def run_next(self) -> None:
         """Run the task of the next job in this thread."""
@@ -134,8 +134,8 @@ class LoopDriver:
         while self.slots.has_waiting:
             self.finish(1)
 
-    def _end(self, job: InFlightJob, outcome: Callable[[Claim], Outcome] = Succeeded) -> None:
-        self.slots.end(job, FinishedAttempt(job.row, outcome(job.claim), None, None, 0.0))
+    def _end(self, job: InFlightJob, outcome: Callable[[Claim], Outcome] = Succeeded, seconds: float = 0.0) -> None:
+        self.slots.end(job, FinishedAttempt(job.row, outcome(job.claim), None, None, seconds))
 
     def begin_task(self, interrupt: Callable[[type[Interruption]], None]) -> Claim:
         """Mark the next job as started. *interrupt* is called when its task should be interrupted."""

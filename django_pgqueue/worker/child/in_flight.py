@@ -28,7 +28,7 @@ class InFlightJobs:
         self._claim_table = claim_table
         self._jobs: dict[Claim, InFlightJob] = {}
         self.claims = self._jobs.keys()
-        self._progressed_at = inf  # when a job was last submitted or finished; infinite after a withdrawal
+        self._progressed_at = inf  # when a job last finished, or jobs began to wait; infinite after a withdrawal
 
     def __iter__(self) -> Iterator[InFlightJob]:
         return iter(self._jobs.values())
@@ -53,8 +53,9 @@ class InFlightJobs:
             attempts = earlier.get(claim.job_id, ()) if earlier else ()
             self._jobs[claim] = job = InFlightJob(row, claim, attempts, self._claim_table.add(claim), lease_expires_at)
             jobs.append(job)
+        if not self._slots.has_waiting:  # New jobs must not postpone the release of those that already wait.
+            self._progressed_at = clock.now()
         self._slots.submit(jobs)
-        self._progressed_at = clock.now()
 
     def collect_finished(self) -> list[InFlightJob]:
         """Return the jobs that have finished since the last call. They stay in flight until they are removed."""

@@ -306,6 +306,7 @@ class Child:
             )
         if policy.is_due(self.loop.finished_count, unfinished):
             self.loop.is_retiring = True
+            self.loop.wakeup.wake()  # The loop must report that it is no longer idle.
             # In burst mode the replacement must not start before this child exits. It could find no jobs and end the
             # burst while this child's last jobs are about to enqueue more.
             if not self._config.burst:

@@ -26,7 +26,7 @@ from django_pgqueue.worker.slots.slots import Slots
 
 from .completion import CompletionHandler, OutcomeBuffer
 from .direct_listener import DirectListener
-from .in_flight import InFlightJobs
+from .in_flight import STALE_SECONDS, InFlightJobs
 from .login import LoginCheck
 from .supervisor_link import StatusReporter, WakePipe
 from .transaction import LoopTransaction, TransactionResult
@@ -67,6 +67,7 @@ class ControlLoop:
     is_drained: bool = False
     is_retiring: bool = False
     may_claim_at: float = 0.0
+    _may_claim: bool = True  # false if the last claim that was due had to be delayed
     _retry_at: float = 0.0  # when to use the database again after a failure
     # The functions passed to `call_at`, with their times.
     _calls: dict[Callable[[], None], float] = field(default_factory=dict)
@@ -79,8 +80,8 @@ class ControlLoop:
             self._collect_finished()
         if self.slots.is_suspect:
             self.on_suspect()
-        if clock.now() > self.jobs.stale_at and self.release_unstarted():
-            self.prefetch.stalled()
+        if clock.now() > self.jobs.stale_at:
+            self._release_prefetched()
         if clock.now() >= self._retry_at:
             try:
                 if self._calls:
@@ -88,8 +89,12 @@ class ControlLoop:
                 self._finalize_and_claim()
             except psycopg.Error as error:
                 self._retry_at = clock.now() + self.transaction.recover_from(error)
-        self.status.report(self.claimer.idle_since if self.takes_jobs else 0.0)
-        return self._seconds_to_sleep()
+        has_room = self._claimable_count() > 0
+        if not has_room and self.claimer.is_idle and self.takes_jobs:
+            self.claimer.request_scan()  # It runs once there is room. Until then, new jobs may not wake this child.
+        # Unless a new job would start here at once, it must be announced to another child or worker.
+        self.status.report(self.claimer.idle_since if has_room and self._may_claim else 0.0)
+        return self._seconds_to_sleep(has_room=has_room)
 
     def _collect_finished(self) -> None:
         finished = self.jobs.collect_finished()
@@ -98,6 +103,7 @@ class ControlLoop:
             self.finished_count -= sum(type(job.attempted.outcome) is Postponed for job in finished if job.attempted)
         self.prefetch.finished(len(finished), sum([job.attempted.seconds for job in finished if job.attempted]))
         self.completion.collect(finished)
+        self._watch_prefetched()
         if self.claimer.is_idle and not self._is_any_worker_notified:
             self.claimer.request_scan()  # These jobs may have enqueued others, which would wait for the next poll.
 
@@ -124,9 +130,10 @@ class ControlLoop:
         self.completion.handle_result(result.finalize_result)
         if result.claimed:
             self._start(result)
-        if wanted:
+        is_full = len(result.claimed) == wanted
+        if wanted and (is_full or self.unfinished_count < self.slots.count):
             # Only after publishing the claims. Until then this child appears idle and would be the one woken.
-            self.status.claimed(is_full=len(result.claimed) == wanted)
+            self.status.claimed(is_full=is_full)
         self._report_database_ok(clock.now())
 
     def _report_database_ok(self, now: float) -> None:
@@ -142,6 +149,24 @@ class ControlLoop:
         else:
             self.jobs.start(claimed, result.earlier, result.lease_expires_at)
         self.prefetch.claimed(len(claimed), sum([len(job.args) + len(job.kwargs) for job in claimed]))
+
+    # ---- releasing jobs
+
+    def _watch_prefetched(self) -> None:
+        """Jobs that are much slower than earlier ones can keep the prefetched jobs waiting, although they finish."""
+        if self.prefetch.expected_wait(self.unfinished_count) > STALE_SECONDS:
+            self._calls.setdefault(self._release_unless_backlog, clock.now() + STALE_SECONDS)
+        elif self._calls:
+            self.call_at(inf, self._release_unless_backlog)
+
+    def _release_unless_backlog(self) -> None:
+        """During a backlog no other slot is free, and the released jobs would only lose their place in the queue."""
+        if self.slots.has_waiting and not self.transaction.has_due_jobs():
+            self._release_prefetched()
+
+    def _release_prefetched(self) -> None:
+        if self.release_unstarted():
+            self.prefetch.stalled()
 
     def release_unstarted(self) -> bool:
         """Release the jobs that no slot has started. Return whether there were any."""
@@ -169,7 +194,8 @@ class ControlLoop:
         if now < self.claimer.next_at:
             return 0
         claims_until = self.claim_table.vital("claims_until") or inf
-        if not self.may_claim_at <= now < claims_until or self.completion.reporter.is_backlogged:
+        self._may_claim = self.may_claim_at <= now < claims_until and not self.completion.reporter.is_backlogged
+        if not self._may_claim:
             self.claimer.delay(now + RECHECK_SECONDS)
             return 0
         if self.outcomes.ready and self.claimer.will_scan:
@@ -181,6 +207,8 @@ class ControlLoop:
         if not self.takes_jobs:
             return 0
         unfinished = self.unfinished_count
+        if self.claimer.idle_since and unfinished >= self.slots.count:
+            return 0  # Without a backlog, prefetching would only keep a new job from a free slot elsewhere.
         allowed = self.max_jobs - self.finished_count - unfinished
         free_entries = self.claim_table.capacity - len(self.jobs.claims)
         return int(max(min(self.prefetch.wanted(unfinished), allowed, free_entries), 0))
@@ -218,15 +246,15 @@ class ControlLoop:
 
     # ---- sleeping
 
-    def _seconds_to_sleep(self) -> float:
+    def _seconds_to_sleep(self, *, has_room: bool) -> float:
         now = clock.now()
         if self._is_batching:
             return max(self.outcomes.ready_since + BATCH_WAIT_SECONDS - now, 0.0)
         database_at = min(self.transaction.next_at, inf, *self._calls.values())
         if not self.is_stopping:
             database_at = min(database_at, self.claimer.admission_checker.next_at)
-        if self.claimer.next_at < database_at and self._claimable_count():
-            database_at = self.claimer.next_at
+        if has_room:
+            database_at = min(database_at, self.claimer.next_at)
         wake_at = min(max(database_at, self._retry_at), self.status.next_at, self.jobs.stale_at)
         return max(min(wake_at - now, MAX_SLEEP_SECONDS), 0.0)
 

@@ -61,10 +61,10 @@ class StatusReporter:
         self._claim_table = claim_table
         self._reported_idle_since = 0.0
         self._more_jobs_allowed_at = 0.0  # monotonic
-        self.next_at = float("inf")  # monotonic; when `report` has a message to send
+        self.next_at = float("inf")  # monotonic; when `report` sends MORE_JOBS
 
     def claimed(self, *, is_full: bool) -> None:
-        """Record a claim. If it got all the jobs it asked for (*is_full*), `report` sends MORE_JOBS soon."""
+        """Record a claim that got all the jobs it asked for (*is_full*), or that left a slot free."""
         self.next_at = self._more_jobs_allowed_at if is_full else float("inf")
 
     def report(self, idle_since: float) -> None:
@@ -78,8 +78,11 @@ class StatusReporter:
         before, self._reported_idle_since = self._reported_idle_since, idle_since
         if idle_since != before:
             self._claim_table.set_vitals(idle_since=idle_since)
-            if idle_since and not before:
+            if not before:
                 self.send(IDLE)
+            elif not idle_since:
+                # Unless a slot is soon free again, another child or worker must watch for new and delayed jobs.
+                self.next_at = min(self.next_at, now + MORE_JOBS_INTERVAL_SECONDS)
 
     def send(self, message: bytes) -> None:
         if self._descriptor is not None:

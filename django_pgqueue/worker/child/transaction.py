@@ -119,6 +119,11 @@ class LoopTransaction:
                 return []
             raise
 
+    def has_due_jobs(self) -> bool:
+        """Return whether any job is waiting to be claimed."""
+        with self._session.single() as connection:
+            return self._claimer.scan(connection)
+
     def _plan(self, wanted: int, in_flight: Collection[Claim]) -> _Plan:
         has_outcomes = bool(self._outcome_buffer.ready)
         # Releasing unconfirmed claims sends all claims in flight to the server, so not every transaction does it.

@@ -202,6 +202,10 @@ class Claimer:
             self._set_mode(Mode.IDLE, clock.now() + self._idle_seconds())
         return jobs
 
+    def scan(self, connection: psycopg.Connection) -> bool:
+        """Return whether any job is due, without claiming it. If it's too early for a scan, assume that one is."""
+        return not self._throttle.may_scan() or self._scanner.scan(connection)
+
     def _may_scan_after_empty_claim(self) -> bool:
         """An announced job may be in a range that was dropped. It must not wait for the throttle."""
         return self._throttle.may_scan() or (self._mode is not Mode.SCANNING and self._scanner.has_lookahead)

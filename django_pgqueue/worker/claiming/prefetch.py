@@ -24,6 +24,7 @@ class Prefetch:
         self._slots = slots
         self._max_buffered = MAX_BUFFERED
         self._average_seconds = BUFFERED_SECONDS  # per job; this initial value means no buffer
+        self._latest_seconds = 0.0  # per job, of those that finished last
         self._average_chars = 0.0  # of a job's arguments
 
     def claimed(self, jobs: int, chars: int) -> None:
@@ -38,7 +39,12 @@ class Prefetch:
         """Record that *jobs* jobs (at least one) have finished since the last call, taking *seconds* in total."""
         # Average the batch instead of adding its jobs one by one. Among thousands of short jobs, a few are delayed by
         # other threads, and the buffer would collapse whenever one of those came last.
-        self._average_seconds += (1 - (1 - WEIGHT) ** jobs) * (seconds / jobs - self._average_seconds)
+        self._latest_seconds = seconds / jobs
+        self._average_seconds += (1 - (1 - WEIGHT) ** jobs) * (self._latest_seconds - self._average_seconds)
+
+    def expected_wait(self, unfinished: int) -> float:
+        """Return the seconds until the last of *unfinished* jobs starts, if they take as long as recent ones."""
+        return max(unfinished / self._slots - 1, 0) * max(self._average_seconds, self._latest_seconds)
 
     def limit(self, *, is_postponing: bool) -> None:
         self._max_buffered = MAX_BUFFERED_WHILE_POSTPONING if is_postponing else MAX_BUFFERED

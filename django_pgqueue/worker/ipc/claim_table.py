@@ -50,7 +50,7 @@ class Vitals(NamedTuple):
     - *loop_alive_at*: the last iteration of the control loop.
     - *database_ok_at*: the last iteration without a database error.
     - *interpreter_alive_at*: the last time that another Python thread ran.
-    - *idle_since*: the start of the scan that left a slot without a job; zero while the child finds enough jobs.
+    - *idle_since*: the start of the scan that left a slot without a job; zero unless a new job would start at once.
     - *found_at*: no longer written; it keeps the later fields in position.
     - *listening_since*: when the child started listening for notifications itself; zero while it doesn't.
     - *drain_confirmed_for*: the *drain_requested_at* for which the child has stopped claiming.

@@ -27,7 +27,7 @@ MORE = b"m"  # Like SCAN. The first release sends it when another child found mo
 
 # Bytes that a child sends.
 STARTED = b"s"  # The child is ready.
-MORE_JOBS = b"m"  # It found more jobs than it could claim.
+MORE_JOBS = b"m"  # It found more jobs than it could claim, or is no longer idle.
 IDLE = b"r"  # It has a free slot and found no job for it.
 RETIRING = b"e"  # It claims no more jobs and exits after those in flight.
 SUSPECT = b"d"  # A task may be blocking others, as with a lock that it has left held: replace the child soon.

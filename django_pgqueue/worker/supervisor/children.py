@@ -14,17 +14,20 @@ class Children:
 
     def wake_one(self, exclude: ChildProcess | None = None, *, claim_at_once: bool = True) -> None:
         """
-        Wake the child with the most free slots. Unless *claim_at_once* is true, it scans before it claims.
+        Wake the idle child with the most free slots. Unless *claim_at_once* is true, it scans before it claims.
 
-        If it finds more jobs than it can take, it reports that, and the next child is woken. If no child has a free
-        slot, all are woken, so that each checks for jobs as soon as it has one.
+        If it finds more jobs than it can take, it reports that, and the next child is woken. If no child is idle,
+        all are woken, so that each checks for jobs as soon as it can.
         """
         children = [child for child in self.live() if child is not exclude and child.takes_jobs]
         if len(children) > 1:
-            free = {child: self._concurrency - child.held_count() for child in children}
+            # Free slots aren't enough: a child that is still starting has the most.
+            idle_since = {child: since for child in children if (since := child.vitals().idle_since)}
+            free = {child: self._concurrency - child.held_count() for child in idle_since}
             # Break ties by the oldest scan, because each child's scans are throttled.
-            idlest = max(children, key=lambda child: (free[child], -child.vitals().idle_since))
-            children = [idlest] if free[idlest] > 0 else children
+            idlest = max(free, key=lambda child: (free[child], -idle_since[child]), default=None)
+            if idlest is not None and free[idlest] > 0:
+                children = [idlest]
         for child in children:
             if claim_at_once:
                 child.wake()

@@ -7,8 +7,8 @@ child scan once more. That scan finds the jobs enqueued earlier, and later enque
 
 Among workers that serve the same queues, only the *leader* is woken, so that one job does not wake them all. Likewise,
 only its children wake when a delayed job is due. The leader hands over to another worker when a notification goes
-unacknowledged, because no child has a free slot or none responds. It also hands over when a child finds more jobs than
-it can take, and when the worker stops or is drained. A single job does not cause a handover.
+unacknowledged, because no child has a free slot or none responds. It also hands over when its last idle child stops
+being idle, unless that is very brief, and when the worker stops or is drained.
 
 Any failure here costs at most one poll interval, after which a child scans anyway.
 """
@@ -18,12 +18,13 @@ from django_pgqueue.db.client.connection import Session, WatchedConnection
 from django_pgqueue.worker.config import WorkerConfig
 
 from .children import Children
-from .idle_locks import RETRY_SECONDS, IdleLocks
+from .idle_locks import IdleLocks
 
 # How long a worker without an idle child keeps a notification before it hands over to another. A job may finish in this
 # time and free a slot.
 HAND_OVER_SECONDS = 0.02
 NO_RESPONSE_SECONDS = 0.5  # The same with an idle child, which should have scanned by then.
+RECHECK_SECONDS = 0.1  # between checks of whether such a child has responded after all
 FIRST_SCAN_SECONDS = 0.005  # between the first two scans while waiting for a lock
 
 NEVER = float("inf")
@@ -68,6 +69,8 @@ class Dispatcher:
         self._children = children
         self._pending = PendingNotifications()
         self._has_more_jobs = False
+        self._may_have_missed_jobs = False
+        self._unresponsive_at = -NEVER  # monotonic; the last handover because no idle child responded
         self._scanned_at = 0.0  # monotonic; the last scan while waiting for a lock
 
     # ---- events
@@ -92,11 +95,13 @@ class Dispatcher:
             self._children.wake_one()
 
     def handed_over(self) -> None:
-        """Handle the notification that another worker has released its locks."""
+        """Handle the notification that another worker has released its locks, or got one that it waited for."""
         self.locks.retry_at = 0.0
+        # A leader may rely on a lock of a worker with other queues. While nobody held it, enqueues didn't notify.
+        self._may_have_missed_jobs = self.locks.leader_since > 0 and not self.locks.are_complete
 
     def more_jobs(self) -> None:
-        """Record that a child found more jobs than it can take. Thread-safe."""
+        """Record that a child found more jobs than it can take, or is no longer idle. Thread-safe."""
         self._has_more_jobs = True
 
     def retire(self) -> None:
@@ -118,19 +123,23 @@ class Dispatcher:
         claiming = [child.vitals() for child in self._children.live() if child.takes_jobs]
         is_drained = any(vitals.drain_requested_at for vitals in claiming)
         idle = [vitals for vitals in claiming if vitals.idle_since and not is_drained]
-        self._pending.acknowledge(max((vitals.database_ok_at for vitals in idle), default=0.0))
-        if self._pending.age(now) >= HAND_OVER_SECONDS and any(vitals.listening_since for vitals in idle):
-            # A child that listens directly may have scanned before this thread was notified.
+        responded_at = max((vitals.database_ok_at for vitals in idle), default=0.0)
+        self._pending.acknowledge(responded_at)
+        if self._pending.age(now) >= HAND_OVER_SECONDS and idle:
+            # A child may have scanned before this thread was notified: it listens directly, or the main thread woke it.
             self._children.wake_one_idle()
         if self.locks.leader_since and (is_drained or self._should_hand_over(now, is_idle=bool(idle))):
             self.locks.release_locks()
             self._pending.clear()
             self._publish_leadership()
-            if idle:  # retaking the locks at once would only wake the unresponsive child again
-                self.locks.retry_at = now + RETRY_SECONDS
-        if idle and not self.is_retired:
+            if idle:
+                self._unresponsive_at = now
+        wants_locks = bool(idle) and not self.is_retired
+        if wants_locks:
+            if not self.locks.leader_since and responded_at < self._unresponsive_at:
+                return RECHECK_SECONDS  # Retaking the locks would only wake the unresponsive child again.
             self._acquire_locks(now)
-        return self._seconds_to_sleep(now, wants_locks=bool(idle) and not self.is_retired)
+        return self._seconds_to_sleep(now, wants_locks=wants_locks)
 
     def _should_hand_over(self, now: float, *, is_idle: bool) -> bool:
         return self.is_retired or self._pending.age(now) >= (NO_RESPONSE_SECONDS if is_idle else HAND_OVER_SECONDS)
@@ -141,7 +150,7 @@ class Dispatcher:
         if not locks.are_complete and not locks.waiting_since and now >= locks.retry_at:
             has_acquired = locks.acquire_missing()
             self._publish_leadership()
-            if has_acquired:
+            if has_acquired or (locks.leader_since and self._may_have_missed_jobs):
                 self._scan_after_locking()
         if locks.waiting_since and now >= self._next_scan_at:
             self._scanned_at = clock.now()
@@ -149,6 +158,7 @@ class Dispatcher:
 
     def _scan_after_locking(self) -> None:
         """Have a child scan for jobs that were enqueued before the lock was taken, and so sent no notification."""
+        self._may_have_missed_jobs = False
         self._pending.add(clock.now())
         self._children.wake_one_idle()
 

@@ -205,7 +205,7 @@ class TestHandover:
 
         enqueue()
         assert other.run_once() == []
-        wait_until(lambda: (leader.run_once() and False) or not leader.dispatcher.locks.leader_since, "the handover")
+        leader.run_until_handover()
 
         assert other.run_once() == ["scan"]
         assert other.sleeps()
@@ -216,7 +216,7 @@ class TestHandover:
         leader.finds(all_it_wanted=True)
 
         leader.dispatcher.more_jobs()
-        wait_until(lambda: leader.run_once() or not leader.dispatcher.locks.leader_since, "the handover")
+        leader.run_until_handover()
 
         assert other.run_once() == ["scan"]
 
@@ -227,10 +227,31 @@ class TestHandover:
 
         enqueue()
         assert leader.run_once() == ["claim"]
-        wait_until(lambda: leader.run_once() or not leader.dispatcher.locks.leader_since, "the handover")
+        leader.run_until_handover()
 
-        assert other.run_once() == ["scan"]
         assert leader.run_once() == []  # it does not retake the locks at once
+        assert other.run_once() == ["scan"]
+
+    def test_a_worker_leads_again_as_soon_as_its_slow_child_responds(self, worker, monkeypatch):
+        alone = worker().fall_asleep()
+        monkeypatch.setattr(dispatcher_module, "NO_RESPONSE_SECONDS", 0.05)
+        enqueue()
+        alone.run_until_handover()
+        assert alone.dispatcher.run_once() == dispatcher_module.RECHECK_SECONDS
+
+        alone.finds().run_once()
+
+        assert alone.sleeps()
+
+    def test_a_sibling_that_scanned_before_more_jobs_were_reported_is_asked_again(self, worker):
+        """Otherwise it would seem unresponsive."""
+        leader = worker().fall_asleep()
+
+        leader.dispatcher.more_jobs()
+        leader.run_until("scan")
+        leader.idles().run_once()
+
+        assert leader.dispatcher._pending.since is None
 
     def test_stopping_leader_hands_over_and_takes_no_more_locks(self, worker):
         leader, other = worker().fall_asleep(), worker().idles()
@@ -277,6 +298,25 @@ class TestSeveralWorkers:
         assert second.run_once() == ["claim"]
         assert first.dispatcher.locks._held == {ANY_KEY}
         assert second.dispatcher.locks._held == set()
+
+    @pytest.mark.parametrize("commits_late", [False, True])
+    def test_leader_scans_after_a_gap_in_the_lock_of_another_worker(self, worker, monkeypatch, commits_late):
+        monkeypatch.setattr(idle_locks, "WAIT_SECONDS", PATIENCE_SECONDS)
+        holder, other = worker(excluded=["b"]).fall_asleep(), worker().idles()
+        other.run_once()
+        other.idles().run_once()
+        holder.dispatcher.locks.release_locks()
+
+        with in_flight(queue_name="b"):
+            if commits_late:
+                holder.run_once()
+                wait_for_lock_wait(connections["default"], holder.dispatcher.locks._waiting.info.backend_pid)
+                other.run_until("scan")
+                other.idles().run_once()
+        holder.run_until_asleep()
+
+        other.run_until("scan")
+        assert other.dispatcher.locks._held == set()
 
     def test_named_queue_has_its_own_lock(self, worker):
         mail, slow = worker("email").fall_asleep(), worker("slow", "slower").fall_asleep()
