@@ -3,6 +3,9 @@ Per-task counters: attempts by outcome, histograms of their wait and run times, 
 
 Counters are additive. Each child process sends its counters to the supervisor, which sums them and appends a row to the
 statistics table once a minute. Readers sum the rows.
+
+Workers write at different seconds, so a row spans two minutes or more. Each of its entries therefore names the minute
+in which it was counted. The row itself has the time of the write, because running totals need rows to arrive in order.
 """
 
 import json
@@ -32,6 +35,7 @@ MAX_SECONDS = 1e9  # clamps the sum: available_at may be '-infinity', and JSON c
 MAX_TASKS = 200  # (queue, task) pairs per row; a project may have one queue per customer
 OTHERS = "(others)"  # queue name and task path of the entry that collects the overflow
 IDLE_SECONDS = 8 * 86_400  # an idle task may then be evicted from the totals; weekly tasks are not
+MAX_MINUTES = 10  # per row; counters accumulate while they cannot be written
 
 Row = dict[str, Any]  # the serialized counts of one task in one queue
 
@@ -180,9 +184,10 @@ class TaskCounters:
             self.of(*key).add(counts)
 
     def to_json(self) -> str:
-        """
-        Return a JSON array with an object per queue and task. Beyond MAX_TASKS, the rarest are merged into OTHERS.
-        """
+        return dump_jsonb(self.to_rows())
+
+    def to_rows(self) -> list[Row]:
+        """Return an entry per queue and task. Beyond MAX_TASKS, the rarest are merged into OTHERS."""
         entries = [*self]
         if len(entries) > MAX_TASKS:
             entries.sort(key=lambda item: item[1].attempts + item[1].expired + item[1].cancelled, reverse=True)
@@ -190,12 +195,45 @@ class TaskCounters:
             for _, counts in entries[MAX_TASKS:]:
                 others.add(counts)
             entries[MAX_TASKS:] = [((OTHERS, OTHERS), others)]
-        return dump_jsonb([_as_row(key, counts) for key, counts in entries])
+        return [_as_row(key, counts) for key, counts in entries]
 
     def add_json(self, text: str) -> None:
         """Add counters that were serialized with `to_json`."""
-        for row in json.loads(text):
+        self.add_rows(json.loads(text))
+
+    def add_rows(self, rows: Iterable[Row]) -> None:
+        for row in rows:
             self.of(row["queue_name"], row["task_path"]).add(Counts.of([row]))
+
+
+class MinuteCounters:
+    """The `TaskCounters` of each minute. Beyond MAX_MINUTES, the oldest minute is merged into the next."""
+
+    def __init__(self) -> None:
+        self._minutes: defaultdict[int, TaskCounters] = defaultdict(TaskCounters)
+
+    def __bool__(self) -> bool:
+        return bool(self._minutes)
+
+    def add(self, counters: TaskCounters, at: float) -> None:
+        """Add what was counted *at* this Unix time."""
+        self._minutes[int(at // 60) * 60].add(counters)
+        if len(self._minutes) > MAX_MINUTES:
+            oldest = self._minutes.pop(min(self._minutes))
+            self._minutes[min(self._minutes)].add(oldest)
+
+    def to_json(self) -> str:
+        """Like `TaskCounters.to_json`, with each entry's ``minute``. Earlier releases ignore it and sum the entries."""
+        return dump_jsonb([row | {"minute": at} for at, each in self._minutes.items() for row in each.to_rows()])
+
+
+def rows_by_time(text: str, written_at: float) -> dict[float, list[Row]]:
+    """Return the entries of serialized counters by the Unix time at which they were counted."""
+    found: dict[float, list[Row]] = defaultdict(list)
+    for row in json.loads(text):
+        # The clock may have been set back before the write.
+        found[min(row.get("minute", written_at), written_at)].append(row)
+    return found
 
 
 class RunningTotals:

@@ -11,7 +11,7 @@ from .databases import QueueQuerySet
 
 class Figures(models.Model):
     """
-    About one minute of a worker's `core.counters.TaskCounters`. `models.stats` sums these rows.
+    About one minute of a worker's `core.counters.MinuteCounters`. `models.stats` sums these rows.
 
     The rows of all workers are later merged into one row per minute, quarter of an hour, or hour; *step* is that
     interval in seconds.

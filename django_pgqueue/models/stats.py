@@ -8,13 +8,12 @@ Failures appear in both sources, and each can be too low: a killed worker loses 
 index omits dead letters that were requeued or discarded. For each task and queue, the higher number is used.
 """
 
-import json
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from datetime import datetime
 from typing import Any, NamedTuple
 
-from django_pgqueue.core.counters import Counts, Histogram, Row
+from django_pgqueue.core.counters import Counts, Histogram, Row, rows_by_time
 from django_pgqueue.core.formatting import HOUR, MINUTE, capped
 from django_pgqueue.core.formatting import AtLeast as AtLeast
 from django_pgqueue.db.base import Connection
@@ -31,11 +30,11 @@ class QueueStats(NamedTuple):
     Statistics of one queue.
 
     *due*, *blocked*, *running* and *dead_letters* are current job counts, and are `AtLeast` if counting stopped at its
-    limit. *due* jobs are ready to run; the oldest has waited for *oldest_seconds*. *blocked* jobs are due but held back
-    by an order key or a limit; those *waiting_for_dependencies* are counted separately. *slots* is the total of all
-    live workers that serve the queue and aren't drained. *done*, *retried*, *failed*,
-    *waited* and *ran* describe the attempts that finished in the period, in which *expired* jobs expired and
-    *cancelled* jobs were cancelled by their task.
+    limit. *due* jobs are pending and their time has come, even if the queue is paused; the oldest has waited for
+    *oldest_seconds*. *blocked* jobs are due but held back by an order key or a limit; those *waiting_for_dependencies*
+    are counted separately. *slots* is the total of all live workers that serve the queue and aren't drained.
+    *done*, *retried*, *failed*, *waited* and *ran* describe the attempts that finished in the period, in which
+    *expired* jobs expired and *cancelled* jobs were cancelled by their task.
     """
 
     queue_name: str
@@ -113,36 +112,38 @@ def step_seconds(hours: int) -> int:
     return MINUTE if hours <= 2 else QUARTER if hours <= 48 else HOUR
 
 
-# A reader returns the stored counters from a Unix time on: the time of each row, its entries, and their sum.
+# A reader returns the stored counters from a Unix time on: when they were counted, their entries, and their sum.
 Appended = tuple[float, list[Row], Counts]
 Reader = Callable[[Connection, float], Iterable[Appended]]
 
 
 def _read_in_full(connection: Connection, since: float) -> Iterator[Appended]:
-    for at, _, text in statistics.appended_since(connection, since):
-        rows = json.loads(text)
-        yield at, rows, Counts.of(rows)
+    for written_at, _, text in statistics.appended_since(connection, since):
+        for at, rows in rows_by_time(text, written_at).items():
+            if at >= since:
+                yield at, rows, Counts.of(rows)
 
 
 class BriefReader:
     """A `Reader` whose histograms have only a count and a sum. It fetches only the rows that its last call lacked."""
 
     def __init__(self) -> None:
-        self._parsed: dict[str, tuple[list[Row], Counts]] = {}
+        self._parsed: dict[str, list[Appended]] = {}
 
     def __call__(self, connection: Connection, since: float) -> list[Appended]:
         known = self._parsed  # another thread may replace it
         appended = statistics.appended_since(connection, since, known)
-        parsed = self._parsed = {key: known.get(key) or self._parse(text) for _, key, text in appended}
-        return [(at, *parsed[key]) for at, key, _ in appended]
+        parsed = {key: known[key] if key in known else list(self._parse(text, at)) for at, key, text in appended}
+        self._parsed = parsed
+        return [(at, rows, total) for parts in parsed.values() for at, rows, total in parts if at >= since]
 
     @staticmethod
-    def _parse(text: str) -> tuple[list[Row], Counts]:
-        rows = json.loads(text)
-        for row in rows:
-            for name in ("waited", "ran"):
-                row[name] = {"inf": sum(row[name].values())}
-        return rows, Counts.of(rows)
+    def _parse(text: str, written_at: float) -> Iterator[Appended]:
+        for at, rows in rows_by_time(text, written_at).items():
+            for row in rows:
+                for name in ("waited", "ran"):
+                    row[name] = {"inf": sum(row[name].values())}
+            yield at, rows, Counts.of(rows)
 
 
 def read(connection: Connection, hours: int, queue_names: Iterable[str] = (), reader: Reader = _read_in_full) -> Stats:

@@ -42,7 +42,8 @@ def test_worker_counts_outcomes_and_appends_one_row(start_worker):
     }
     assert found == {"add": (3, 0, 0, 3, 3), "refuse_order": (0, 1, 1, 2, 2)}
     assert Figures.objects.count() == 1
-    assert here("SELECT task_path, done, retried, failed FROM django_pgqueue_ended ORDER BY done") == [
+    sums = "SELECT task_path, sum(done), sum(retried), sum(failed) FROM django_pgqueue_ended GROUP BY 1 ORDER BY 2"
+    assert here(sums) == [
         ("tests.support.app.tasks.refuse_order", 0, 1, 1),
         ("tests.support.app.tasks.add", 3, 0, 0),
     ]
@@ -294,7 +295,7 @@ def test_mutating_stats_does_not_affect_later_results():
 
 def test_a_brief_reader_fetches_each_row_once_and_follows_merges(db, monkeypatch):
     connection, reader, parsed = connections["default"], BriefReader(), []
-    monkeypatch.setattr(reader, "_parse", lambda text: parsed.append(text) or BriefReader._parse(text))
+    monkeypatch.setattr(reader, "_parse", lambda text, at: parsed.append(text) or BriefReader._parse(text, at))
 
     def done():
         return sum(step.done for step in read(connection, 1, reader=reader).times), len(parsed)

@@ -16,7 +16,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from django_pgqueue.core.counters import RunningTotals, TaskCounters
+from django_pgqueue.core.counters import MinuteCounters, RunningTotals, TaskCounters, rows_by_time
 from django_pgqueue.db.base import Connection, change, fetch
 from django_pgqueue.db.controls.paused_queues import BY_OUTAGE
 from django_pgqueue.db.workers import IS_ALIVE
@@ -42,7 +42,7 @@ RETURNING id
 """
 
 
-def append(connection: Connection, counters: TaskCounters) -> None:
+def append(connection: Connection, counters: TaskCounters | MinuteCounters) -> None:
     """Append a worker's counters since its last row."""
     fetch(connection, APPEND_SQL, {"tasks": counters.to_json()})
 
@@ -68,6 +68,13 @@ SELECT id, date_part('epoch', at), target.step, tasks::text
  LIMIT 1000
 """
 
+# The counters of an interval arrive in several roll-ups, which would otherwise each leave a row.
+ROLLED_UP_SQL = """
+SELECT id, date_part('epoch', at), step, tasks::text
+  FROM django_pgqueue_figures
+ WHERE at = ANY(ARRAY(SELECT to_timestamp(unnest(%(at)s::float8[]))))
+"""
+
 ROLL_UP_SQL = """
 WITH merged AS (
     DELETE FROM django_pgqueue_figures WHERE id = ANY(%(ids)s::bigint[])
@@ -85,18 +92,25 @@ def roll_up(connection: Connection) -> None:
         return
     [(until,)] = locked
     advance(connection, until)
-    rows = fetch(connection, ROLL_UP_ROWS_SQL, {"until": until})
+    if not (rows := fetch(connection, ROLL_UP_ROWS_SQL, {"until": until})):
+        return
+    ids = {row[0] for row in rows}
     merged: dict[tuple[int, int], TaskCounters] = defaultdict(TaskCounters)
-    for _, at, step, tasks in rows:
-        merged[int(at // step) * step, step].add_json(tasks)
-    if rows:
-        parameters = {
-            "ids": [row[0] for row in rows],
-            "at": [at for at, _ in merged],
-            "steps": [step for _, step in merged],
-            "tasks": [counters.to_json() for counters in merged.values()],
-        }
-        fetch(connection, ROLL_UP_SQL, parameters)
+    for _, written_at, step, tasks in rows:
+        for at, entries in rows_by_time(tasks, written_at).items():
+            merged[int(at // step) * step, step].add_rows(entries)
+    starts = [at for at, _ in merged]
+    for row_id, start, step, tasks in fetch(connection, ROLLED_UP_SQL, {"at": starts}):
+        if (start, step) in merged and row_id not in ids:
+            merged[start, step].add_json(tasks)
+            ids.add(row_id)
+    parameters = {
+        "ids": list(ids),
+        "at": starts,
+        "steps": [step for _, step in merged],
+        "tasks": [counters.to_json() for counters in merged.values()],
+    }
+    fetch(connection, ROLL_UP_SQL, parameters)
 
 
 WRITE_TOTALS_SQL = """

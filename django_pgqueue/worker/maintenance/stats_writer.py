@@ -2,9 +2,10 @@
 
 import random
 from collections.abc import Iterable
-from queue import Empty, SimpleQueue
+from queue import SimpleQueue
 
-from django_pgqueue.core.counters import TaskCounters
+from django_pgqueue.core import clock
+from django_pgqueue.core.counters import MinuteCounters, TaskCounters
 from django_pgqueue.db.leases import Running
 from django_pgqueue.db.monitoring import statistics
 
@@ -18,24 +19,26 @@ class StatsWriter:
 
     def __init__(self, session: MaintenanceSession) -> None:
         self._session = session
-        self._counted: SimpleQueue[TaskCounters] = SimpleQueue()
-        self._unwritten = TaskCounters()
+        self._counted: SimpleQueue[tuple[float, TaskCounters]] = SimpleQueue()  # with their monotonic times
+        self._unwritten = MinuteCounters()
         self._is_first = True
         self._must_roll_up = False
 
     def add(self, counters: TaskCounters) -> None:
         """Add the counters of a child."""
         if counters:
-            self._counted.put(counters)
+            self._counted.put((clock.now(), counters))
 
     def add_lost(self, jobs: Iterable[Running]) -> None:
         """Count the attempts of *jobs*, whose process died before it could count them."""
+        counters = TaskCounters()
         for job in jobs:
-            counts = self._unwritten.of(job.queue_name, job.task_path)
+            counts = counters.of(job.queue_name, job.task_path)
             if job.has_attempts_left:
                 counts.retried += 1
             else:
                 counts.failed += 1
+        self.add(counters)
 
     def append_due(self) -> float:
         """Write the counters, except on the first call. Return the seconds until the next call."""
@@ -47,16 +50,21 @@ class StatsWriter:
 
     def append(self) -> None:
         """Append a row if anything was counted. Counters that can't be written are kept for the next call."""
-        while True:
-            try:
-                self._unwritten.add(self._counted.get_nowait())
-            except Empty:
-                break
+        if not self._counted.empty():
+            self._collect()
         if self._unwritten:
             with self._session.single() as connection:
                 statistics.append(connection, self._unwritten)
-            self._unwritten, self._must_roll_up = TaskCounters(), True
+            self._unwritten, self._must_roll_up = MinuteCounters(), True
         if self._must_roll_up:
             with self._session.transaction() as connection:
                 statistics.roll_up(connection)
             self._must_roll_up = False
+
+    def _collect(self) -> None:
+        """Assign the new counters to the minutes of the database's clock."""
+        with self._session.single() as connection:
+            offset = statistics.clock(connection) - clock.now()
+        while not self._counted.empty():
+            at, counters = self._counted.get()
+            self._unwritten.add(counters, at + offset)
