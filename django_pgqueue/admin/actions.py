@@ -81,7 +81,7 @@ from .action_labels import (
 )
 from .changelist import JobChangeList, count_in
 from .history import log_many, operator_name
-from .readonly import ReadOnlyAdmin
+from .readonly import ReadOnlyAdmin, list_actions
 from .rendering import job_detail
 from .rendering.display import datetime_html, seconds_between
 from .transactions import View
@@ -289,7 +289,9 @@ class JobActionsAdmin(ReadOnlyAdmin):
 
     def offered_actions(self, request: HttpRequest, actions: Iterable[ActionLabels]) -> list[ActionLabels]:
         """Return those of *actions* that the user may apply and that a subclass has not removed."""
-        names = set(self.actions or ())
+        # Django itself omits some, such as all in a popup. That must not remove an edit or the buttons of a job.
+        removed = admin.ModelAdmin.get_actions(self, request).keys() - list_actions(self, request)
+        names = set(self.actions or ()) - removed
         return [
             action
             for action in actions

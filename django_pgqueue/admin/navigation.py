@@ -58,9 +58,10 @@ class PageLink(NamedTuple):
 
 def links(request: HttpRequest, site: AdminSite, current_admin: ModelAdmin | None = None) -> list[PageLink]:
     """
-    Return links to the pages of *site* that the user may open. *current_admin* is ``None`` on the overview.
+    Return links to the pages of *site* that the user's menus may show.
 
     The current link is that of the requested page or, for a page such as a job's, the nearest one above it.
+    *current_admin* is ``None`` on the overview.
     """
     app = Job._meta.app_config
     admins = {model: site.get_model_admin(model) for model in app.get_models() if site.is_registered(model)}
@@ -73,7 +74,7 @@ def links(request: HttpRequest, site: AdminSite, current_admin: ModelAdmin | Non
         # The admin of a proxy links to its own pages, because it may read another database.
         admins.pop(current_admin.model, None)
         admins[current_admin.opts.concrete_model or current_admin.model] = current_admin
-    for page in _permitted_pages(request, admins):
+    for page in _listed_pages(request, admins, current_admin):
         opts = admins[page.model].opts
         with suppress(NoReverseMatch):  # A project's admin class may lack the page.
             url = reverse(f"admin:{opts.app_label}_{opts.model_name}_{page.name}", current_app=site.name)
@@ -96,8 +97,16 @@ def _is_in_app_index(request: HttpRequest, model_admin: ModelAdmin) -> bool:
     return model_admin.has_module_permission(request) and any(model_admin.get_model_perms(request).values())
 
 
-def _permitted_pages(request: HttpRequest, admins: Mapping[type[Model], ModelAdmin]) -> Iterator[Page]:
+def _listed_pages(
+    request: HttpRequest, admins: Mapping[type[Model], ModelAdmin], current_admin: ModelAdmin | None
+) -> Iterator[Page]:
     """Yield from PAGES, and then the lists that the project has added to this app, which its index must link to."""
-    permitted = [model for model, model_admin in admins.items() if model_admin.has_view_or_change_permission(request)]
+    permitted = [
+        model
+        for model, model_admin in admins.items()
+        if model_admin.has_view_or_change_permission(request)
+        # The pages of a hidden admin still link to each other.
+        and (model_admin is current_admin or _is_in_app_index(request, model_admin))
+    ]
     yield from (page for page in PAGES if page.model in permitted)
     yield from (Page(model) for model in permitted if Page(model) not in PAGES)

@@ -1,5 +1,6 @@
 """The admin for paused queues: pause, resume, and see which workers have not acknowledged a pause."""
 
+from collections.abc import Sequence
 from typing import Any
 
 from django import forms
@@ -12,6 +13,7 @@ from django.utils.translation import gettext, ngettext
 from django.utils.translation import gettext_lazy as _
 
 from django_pgqueue.core.backends import ConfiguredBackend, backends_in, our_backends
+from django_pgqueue.core.formatting import format_time
 from django_pgqueue.core.queues import Queues
 from django_pgqueue.db.controls import paused_queues
 from django_pgqueue.models import Pause, Worker
@@ -23,8 +25,17 @@ from .rendering.display import datetime_html
 
 
 def active_pauses(database: str) -> models.QuerySet:
-    """Return the pauses that have not expired."""
-    return Pause.objects.using(database).filter(IS_ACTIVE).order_by("queue_name", "paused_at")
+    """Return the pauses that have not expired. Each has *ends_at*, which is ``None`` if its end isn't known."""
+    # Nobody knows when an outage ends, and the last dates can't be converted to every time zone.
+    is_timed = models.Q(until__year__lt=9999) & ~models.Q(paused_by=paused_queues.BY_OUTAGE)
+    pauses = Pause.objects.using(database).filter(IS_ACTIVE).order_by("queue_name", "paused_at")
+    return pauses.annotate(ends_at=models.Case(models.When(is_timed, then="until")))
+
+
+def describe_end(pauses: Sequence[Any]) -> str:
+    """Return when the last of a queue's `active_pauses` ends, as in "until 00:45", or "" if that isn't known."""
+    ends = [pause.ends_at for pause in pauses]
+    return gettext("until %(time)s") % {"time": format_time(max(ends))} if ends and all(ends) else ""
 
 
 def describe(pause: Pause) -> str:

@@ -1,6 +1,7 @@
 """The form for schedules that are created in the admin. It accepts and validates the same input as ``@schedule``."""
 
 from contextlib import suppress
+from copy import copy
 from functools import cache
 from typing import Any
 
@@ -228,6 +229,28 @@ class ScheduleForm(forms.ModelForm):
         )
         kept = {name: value for name, value in keys.columns.items() if value is not None}
         return {name: columns[name] for name in CALL_COLUMNS} | {"keys": (columns["keys"] or {}) | kept or None}
+
+
+class ScheduleRowForm(forms.ModelForm):
+    """A row of a list with ``list_editable``. Its changes are validated, and *derived* from, as by `ScheduleForm`."""
+
+    def clean(self) -> dict[str, Any]:
+        values = super().clean() or self.cleaned_data
+        self.derived: dict[str, Any] = {}
+        edited = set(self.changed_data) - {"is_enabled"}
+        if edited and self.instance.fingerprint is not None:
+            raise forms.ValidationError(gettext("A schedule that is defined in code can only be enabled or disabled."))
+        if edited and not self.errors:
+            self._check_definition(edited)
+        return values
+
+    def _check_definition(self, edited: set[str]) -> None:
+        stored = ScheduleForm(instance=self.instance)
+        data = {name: (self if name in edited else stored)[name].value() for name in stored.fields}
+        form = ScheduleForm(data, instance=copy(self.instance))
+        for name, errors in form.errors.items():
+            self.add_error(name if name in self.fields else None, forms.ValidationError(errors.as_data()))
+        self.derived = {name: value for name, value in form.cleaned_data.items() if name in edited} | form.derived
 
 
 def _with_tick(call: Call, tick_argument: str) -> Call:

@@ -12,6 +12,7 @@ from datetime import UTC, datetime
 from typing import Any, NamedTuple
 
 from django.contrib import admin, messages
+from django.contrib.admin.views.main import ChangeList
 from django.core.exceptions import PermissionDenied
 from django.db import models
 from django.http import HttpRequest, HttpResponse, HttpResponseNotAllowed, HttpResponseRedirect
@@ -28,8 +29,9 @@ from django_pgqueue.models import Job, Schedule
 
 from .readonly import ReadOnlyAdmin
 from .rendering import job_detail
-from .rendering.display import Fact, badge, datetime_html, json_html, relative_time
-from .schedule_form import ScheduleForm
+from .rendering.display import Fact, badge, breakable, datetime_html, json_html, relative_time
+from .rendering.identifiers import replace_columns
+from .schedule_form import ScheduleForm, ScheduleRowForm
 
 SHOWN_RUNS = 10
 
@@ -73,6 +75,14 @@ ACTIONS = {
         ScheduleAction("run_now", "run", _("Run now"), _("Run manually."), _run_now),
     )
 }
+
+
+@admin.display(description=_("name"), ordering="name")
+def _name_column(schedule: Schedule) -> SafeString:
+    return breakable(schedule.name)
+
+
+_name_column.__name__ = "name"  # Django uses it for the CSS classes.
 
 
 @admin.register(Schedule)
@@ -156,11 +166,15 @@ class ScheduleAdmin(ReadOnlyAdmin):
         self._run_action(request, [] if schedule is None else [schedule], ACTIONS[name])
         return HttpResponseRedirect(self._url(schedule_id, "change"))
 
+    def get_changelist_form(self, request: HttpRequest, **kwargs: Any) -> Any:
+        return super().get_changelist_form(request, **{"form": ScheduleRowForm, **kwargs})
+
     def save_model(self, request: HttpRequest, obj: Schedule, form: Any, change: bool) -> None:
         changed = form.changed_data if change else form.cleaned_data
-        values = {name: form.cleaned_data[name] for name in changed} | form.derived
+        # A project's own form may derive from neither of ours.
+        values = {name: form.cleaned_data[name] for name in changed} | getattr(form, "derived", {})
         obj._state.db = self.database
-        if form.changed_data or form.completes_setup or not change:
+        if form.changed_data or getattr(form, "completes_setup", False) or not change:
             obj.write(**values)
         if step := obj.timing.misleading_step:
             text = gettext(
@@ -173,6 +187,12 @@ class ScheduleAdmin(ReadOnlyAdmin):
         return reverse(f"admin:django_pgqueue_schedule_{page}", args=[schedule_id], current_app=self.admin_site.name)
 
     # Display
+
+    def get_changelist_instance(self, request: HttpRequest) -> ChangeList:
+        changelist = super().get_changelist_instance(request)
+        if "name" not in changelist.list_editable:
+            replace_columns(changelist, {"name": _name_column})
+        return changelist
 
     def get_fieldsets(self, request: HttpRequest, obj: Schedule | None = None) -> Any:
         if obj is None:

@@ -6,6 +6,7 @@ from typing import Any, NamedTuple, cast
 from django.contrib import admin, messages
 from django.contrib.admin.models import CHANGE, LogEntry
 from django.contrib.admin.utils import label_for_field, lookup_field
+from django.contrib.admin.views.main import ChangeList
 from django.db import models
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.urls import reverse
@@ -13,11 +14,12 @@ from django.utils.translation import gettext, ngettext
 from django.utils.translation import gettext_lazy as _
 
 from django_pgqueue.models import Job, Worker
-from django_pgqueue.models.workers import WorkerQuerySet
+from django_pgqueue.models.workers import WorkerQuerySet, describe_queues
 
-from .readonly import ReadOnlyAdmin
+from .readonly import ReadOnlyAdmin, list_actions
 from .rendering import worker_state
 from .rendering.display import relative_time
+from .rendering.identifiers import replace_columns
 
 SHOWN_JOBS = 20
 FACTS = ("hostname", "process_id", "backend", "queues", "concurrency", "started", "seen", "last_iteration")
@@ -26,6 +28,12 @@ FACTS = ("hostname", "process_id", "backend", "queues", "concurrency", "started"
 class Button(NamedTuple):
     action: str
     label: str
+
+
+@admin.display(description=_("queues"), ordering="queues")
+def queues(worker: Worker) -> str:
+    """The column that replaces the field of this name."""
+    return describe_queues(worker)
 
 
 @admin.register(Worker)
@@ -50,6 +58,11 @@ class WorkerAdmin(ReadOnlyAdmin):
     def get_queryset(self, request: HttpRequest) -> models.QuerySet:
         return cast(WorkerQuerySet, super().get_queryset(request)).with_silence()
 
+    def get_changelist_instance(self, request: HttpRequest) -> ChangeList:
+        changelist = super().get_changelist_instance(request)
+        replace_columns(changelist, {"queues": queues})
+        return changelist
+
     def _state_of(self, worker: Worker) -> worker_state.State:
         # Its jobs matter only once a worker has stopped claiming.
         has_jobs = worker.is_claiming is False and bool(worker_state.running_jobs(self.database, worker.name))
@@ -68,18 +81,20 @@ class WorkerAdmin(ReadOnlyAdmin):
         worker = context["original"]
         context["title"], context["subtitle"] = gettext("Worker %(name)s") % {"name": worker.name}, None
         context["facts"] = [
-            (label_for_field(name, self.model, self), value)
+            (label_for_field(name, self.model, self), queues(worker) if name == "queues" else value)
             for name in FACTS
             if (value := lookup_field(name, worker, self)[2]) is not None
         ]
         context["state"] = self._state_of(worker)
         if self.has_drain_permission(request) and worker.can_drain and worker.is_alive:
             is_drained = worker.drained_at is not None
-            context["button"] = (
+            button = (
                 Button("resume", gettext("Resume claiming"))
                 if is_drained
                 else Button("drain", gettext("Stop claiming"))
             )
+            if button.action in list_actions(self, request):
+                context["button"] = button
         site = self.admin_site
         if site.is_registered(Job) and site.get_model_admin(Job).has_view_permission(request):
             jobs = worker_state.running_jobs(self.database, worker.name).get(worker.name, [])

@@ -9,6 +9,7 @@ from django.utils import timezone
 
 from django_pgqueue.admin.job_pages import groups
 from django_pgqueue.models import Job
+from django_pgqueue.overrides import override_limit
 from tests.support.admin_pages import LIST, make_job, new_job, rows_of, shown_ids, text_of
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("in_english")]
@@ -47,6 +48,22 @@ def test_a_large_group_is_found_among_many_small_ones(viewer, monkeypatch):
 
     assert [row[:2] for row in rows_of(page, "pgqueue-groups")[1:]] == [["order:z", "8+"], ["order:a0", "1"]]
     assert "some may be missing" in page
+
+
+def test_a_paused_group_does_not_offer_pause_or_repeat_its_notice(admin):
+    for name in ("limited", "paused", "plain"):
+        make_job("blocked", lane=f"limit:{name}", lane_limit=2)
+    override_limit("limit:limited", max_running=1, note="slow provider")
+    override_limit("limit:paused", max_running=0, note="broken provider")
+
+    page = text_of(admin.get(GROUPS))
+
+    assert [row[-2:] for row in rows_of(page, "pgqueue-groups")[1:]] == [
+        ["Waiting for a worker; “limited” has free capacity.", "Pause… Limit…"],
+        ["Waiting for “paused” to be resumed.", "Limit…"],
+        ["Waiting for a worker; “plain” has free capacity.", "Pause… Limit…"],
+    ]
+    assert page.count("slow provider") == page.count("broken provider") == 1
 
 
 def test_page_requires_the_view_permission(make_staff):

@@ -393,11 +393,11 @@ def test_timeline_uses_current_time_zone(admin):
         page = text_of(admin.get(page_of(job)))
 
     assert list(facts_of(page, "timeline").items()) == [
-        ("Created", "03/01/2026 17:30:30 IST"),
-        ("Available", "03/01/2026 17:30:31 IST"),
-        ("First attempt started", "03/01/2026 17:30:32 IST"),
-        ("Last claimed", "03/01/2026 17:30:33 IST"),
-        ("Lease expires unless renewed", "03/01/2026 17:31:33 IST"),
+        ("Created", "March 1, 2026, 17:30:30 IST"),
+        ("Available", "March 1, 2026, 17:30:31 IST"),
+        ("First attempt started", "March 1, 2026, 17:30:32 IST"),
+        ("Last claimed", "March 1, 2026, 17:30:33 IST"),
+        ("Lease expires unless renewed", "March 1, 2026, 17:31:33 IST"),
     ]
     assert '<time datetime="2026-03-01T17:30:30+05:30"' in page
 
@@ -418,8 +418,8 @@ def test_page_lists_attempts_newest_first(admin):
         ["1", "error", "OSError first"],
         ["Traceback of attempt 1 Traceback Traceback: …"],
     ]
-    assert rows[1][3:] == ["host-b", "03/01/2026 12:00:30 UTC", "0:02:00"]
-    assert rows[4][3:] == ["host-a", "03/01/2026 12:00:30 UTC", "1.500 s"]
+    assert rows[1][3:] == ["host-b", "March 1, 2026, 12:00:30 UTC", "0:02:00"]
+    assert rows[4][3:] == ["host-a", "March 1, 2026, 12:00:30 UTC", "1.500 s"]
 
 
 def test_page_shows_only_newest_attempts(admin):
@@ -565,7 +565,7 @@ def test_naive_datetimes_use_default_time_zone(settings):
 
     text = without_tags(datetime_html(datetime(2026, 7, 1, 12)))
 
-    assert text == "07/01/2026 12:00:00 CEST"
+    assert text == "July 1, 2026, 12:00:00 CEST"
 
 
 # Workers

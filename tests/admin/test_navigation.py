@@ -10,7 +10,7 @@ from django.test.utils import isolate_apps
 from django.urls import path
 
 from django_pgqueue.admin import JobAdmin, WorkerAdmin, navigation, register_all
-from django_pgqueue.models import Job, JobAttempt, Worker
+from django_pgqueue.models import Effect, Job, JobAttempt, Pause, Schedule, Worker
 from tests.support.admin_pages import LIST, OVERVIEW, make_job, text_of, without_tags
 
 from .conftest import MAIN_PAGES
@@ -88,6 +88,26 @@ def test_each_permission_shows_exactly_the_pages_that_it_opens(make_staff):
         opened = [name for name, response in responses.items() if response.status_code == 200]
         for name in opened:
             assert list(links_of(text_of(responses[name]))) == opened, permission
+
+
+@pytest.mark.parametrize(("method", "result"), [("has_module_permission", False), ("get_model_perms", {})])
+def test_bar_omits_the_pages_that_a_project_hides(rf, django_user_model, monkeypatch, method, result):
+    request = rf.get(OVERVIEW)
+    request.user = django_user_model(is_superuser=True)
+    pages = {
+        Job: JOB_PAGES,
+        Schedule: ["Schedules"],
+        Worker: ["Workers"],
+        Pause: ["Paused queues"],
+        Effect: ["Effects"],
+    }
+
+    for model, hidden in pages.items():
+        with monkeypatch.context() as patch:
+            patch.setattr(type(default_site.get_model_admin(model)), method, lambda self, request: result)
+            links = navigation.links(request, default_site)
+
+        assert [link.label for link in links] == [name for name in MAIN_PAGES if name not in hidden]
 
 
 def test_bar_needs_no_query_beyond_those_of_the_site(viewer, django_user_model, rf, django_assert_num_queries):

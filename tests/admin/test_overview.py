@@ -44,7 +44,7 @@ def test_page_shows_problem_with_link_to_its_jobs(admin):
 
     assert "<title>(1) Overview | Background jobs |" in page
     [(text, url)] = re.findall(
-        r'<strong>(send_receipt has failed 3 times[^<]*)</strong>.*?<a href="([^"]*)"', page, re.S
+        r'<strong>(send_receipt has had 3 failed attempts[^<]*)</strong>.*?<a href="([^"]*)"', page, re.S
     )
     assert "OSError" in text
     assert len(admin.get(url.replace("&amp;", "&")).context["cl"].result_list) == 3
@@ -236,7 +236,7 @@ def test_page_works_without_use_tz(admin, settings):
     Pause.objects.create(backend="default", queue_name="email", paused_by="Ada")
     settings.USE_TZ = False
 
-    assert "has failed 1 time" in text_of(admin.get(OVERVIEW))
+    assert "had 1 failed attempt" in text_of(admin.get(OVERVIEW))
 
 
 def test_infinite_wait_is_rendered(admin, capsys):

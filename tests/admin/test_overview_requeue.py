@@ -4,11 +4,12 @@ import re
 from html import unescape
 
 import pytest
+from django.contrib.admin import ModelAdmin
 from django.utils import timezone
 
 from django_pgqueue.admin import JobAdmin
 from django_pgqueue.models import Job
-from tests.support.admin_pages import OVERVIEW, make_attempt, make_job, shown_ids, text_of
+from tests.support.admin_pages import LIST, OVERVIEW, make_attempt, make_job, shown_ids, text_of
 
 pytestmark = [pytest.mark.system, pytest.mark.django_db, pytest.mark.usefixtures("in_english")]
 
@@ -58,6 +59,19 @@ def test_subclass_without_the_action_has_no_button(admin, monkeypatch):
     fail()
 
     assert "<form" not in "".join(problems_of(admin))
+
+
+@pytest.mark.parametrize("page", [OVERVIEW, f"{LIST}?status=failed", f"{LIST}dead-letters/", LIST + "{}/change/"])
+def test_no_page_offers_an_action_that_get_actions_removes(admin, monkeypatch, page):
+    def get_actions(self, request, action_location=None):
+        return {name: action for name, action in ModelAdmin.get_actions(self, request).items() if name != "requeue"}
+
+    address, button = page.format(fail()), re.compile("<button[^>]*>Requeue")
+    assert button.search(text_of(admin.get(address)))
+
+    monkeypatch.setattr(JobAdmin, "get_actions", get_actions)
+
+    assert not button.search(text_of(admin.get(address)))
 
 
 def test_other_problems_have_no_button(admin):

@@ -1,14 +1,16 @@
 """Pausing and resuming queues in the admin."""
 
 import re
+from datetime import UTC, datetime
 
 import pytest
 from django.db import connection
 
+from django_pgqueue.admin import PauseAdmin
 from django_pgqueue.db.controls import paused_queues
 from django_pgqueue.models import Pause, Worker
 from tests.support.admin_pages import LIST as JOBS
-from tests.support.admin_pages import NOON, OVERVIEW, history, messages_of, text_of, without_tags
+from tests.support.admin_pages import NOON, OVERVIEW, history, make_job, messages_of, rows_of, text_of, without_tags
 from tests.support.helpers import backend
 
 LIST = "/admin/django_pgqueue/pause/"
@@ -38,7 +40,7 @@ def test_outage_is_shown_on_job_list(admin):
     page = text_of(admin.get(JOBS))
 
     assert "The queue <strong>email</strong> was paused by an outage on" in page and "The provider is down." in page
-    assert re.search(r"outage on \d\d/\d\d/\d{4} \d\d:\d\d\.", page)
+    assert re.search(r"outage on [A-Z][a-z.]+ \d+, \d{4}, \d\d:\d\d\.", page)
 
 
 def test_resume_action_removes_pause(admin):
@@ -128,3 +130,50 @@ def test_unknown_queue_is_rejected(admin):
 
     assert "emial is not one of the available choices" in text_of(response)
     assert not Pause.objects.exists()
+
+
+def state_on_overview(client):
+    rows = rows_of(text_of(client.get(OVERVIEW)), "pgqueue-cards pgqueue-queues")
+    return next(row[-1] for row in rows if row[0] == "email")
+
+
+def pause_until(end, by="Ada"):
+    Pause.objects.create(backend="default", queue_name="email", paused_by=by, until=end)
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("address", [OVERVIEW, JOBS])
+def test_notice_says_when_a_timed_pause_ends(viewer, settings, address):
+    settings.TIME_ZONE = "Asia/Tokyo"
+    make_job()
+    pause_until(datetime(2100, 1, 3, 15, 45, tzinfo=UTC))
+    pause_until(datetime.max.replace(tzinfo=UTC), by="Bob")
+
+    assert re.findall(r"The pause ends on (.*?:\d+)", text_of(viewer.get(address))) == ["Jan. 4, 2100, 00:45"]
+
+
+@pytest.mark.system
+@pytest.mark.parametrize(
+    ("days", "state"),
+    [
+        ({"Ada": 5, "Bob": 4}, "paused until Jan. 5, 2100, 00:45"),
+        ({"Ada": 5, "Bob": None}, "paused"),
+        ({paused_queues.BY_OUTAGE: 5}, "outage"),
+    ],
+)
+def test_queue_is_paused_until_its_last_pause_ends(viewer, settings, days, state):
+    settings.TIME_ZONE = "UTC"
+    for name, day in days.items():
+        pause_until(day and datetime(2100, 1, day, 0, 45, tzinfo=UTC), by=name)
+
+    assert state_on_overview(viewer) == state
+
+
+@pytest.mark.system
+def test_overview_has_no_button_if_a_subclass_removes_the_action(admin, monkeypatch):
+    pause_until(None)
+    assert state_on_overview(admin) == "paused Resume"
+
+    monkeypatch.setattr(PauseAdmin, "actions", ())
+
+    assert state_on_overview(admin) == "paused"

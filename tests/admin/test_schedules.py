@@ -10,6 +10,7 @@ import pytest
 
 import django_pgqueue
 from django_pgqueue import registry
+from django_pgqueue.admin import ScheduleAdmin
 from django_pgqueue.compat import DummyBackend
 from django_pgqueue.models import Job, Schedule, ScheduleProgress
 from tests.support.admin_pages import NOON, facts_of, history, make_job, messages_of, text_of
@@ -456,3 +457,65 @@ def test_a_key_follows_an_edit_even_if_the_task_requires_the_tick(admin, monkeyp
     schedule.save()
 
     assert submit(admin, schedule, args="[2]")["keys"] == {"job_key": "sum:2"}
+
+
+@pytest.mark.system
+class TestListEditable:
+    @pytest.fixture
+    def save(self, admin, monkeypatch):
+        admin.post(f"{LIST}add/", FORM)
+
+        def save(name, value):
+            monkeypatch.setattr(ScheduleAdmin, "list_display", ("state", name))
+            monkeypatch.setattr(ScheduleAdmin, "list_editable", (name,))
+            rows = {"form-TOTAL_FORMS": 1, "form-INITIAL_FORMS": 1, "form-0-id": Schedule.objects.get().pk}
+            return admin.post(LIST, {**rows, f"form-0-{name}": value, "_save": ""})
+
+        return save
+
+    @pytest.mark.parametrize(
+        ("name", "values"),
+        [
+            ("is_enabled", [False, True]),
+            ("name", ["first", "second"]),
+            ("priority", [5, 0]),
+            ("max_attempts", [2, 3]),
+            ("queue_name", ["email", "default"]),
+            ("expression", ["30 2 * * *", "0 3 * * *"]),
+        ],
+    )
+    def test_only_the_edited_field_changes(self, save, name, values):
+        before = Schedule.objects.values().get()
+
+        for value in values:
+            assert save(name, value).status_code == 302
+
+            after = Schedule.objects.values().get()
+            assert after == before | {name: value, "changed_at": after["changed_at"]}
+
+    @pytest.mark.parametrize(
+        ("name", "value"),
+        [
+            ("expression", "soon"),
+            ("expression", ""),
+            ("every_seconds", 60),
+            ("time_zone", "Mars"),
+            ("priority", 101),
+            ("queue_name", "unknown"),
+            ("task_path", "os.getcwd"),
+            ("args", "[]"),
+        ],
+    )
+    def test_invalid_value_is_refused(self, save, name, value):
+        before = Schedule.objects.values().get()
+
+        assert "errorlist" in text_of(save(name, value))
+        assert Schedule.objects.values().get() == before
+
+    def test_definition_from_code_stays(self, save, monkeypatch):
+        # Not every release of Django checks the permission for each row.
+        monkeypatch.setattr(ScheduleAdmin, "has_change_permission", lambda *args, **kwargs: True)
+        Schedule.objects.update(fingerprint="f")
+
+        assert "can only be enabled or disabled" in text_of(save("priority", 5))
+        assert Schedule.objects.get().priority == 0

@@ -12,7 +12,7 @@ from django.test.utils import CaptureQueriesContext
 from django_pgqueue.admin.job_pages import task_stats
 from django_pgqueue.core.counters import OTHERS, TaskCounters
 from django_pgqueue.models import Figures
-from tests.support.admin_pages import LIST, make_job, rows_of, shown_ids, text_of
+from tests.support.admin_pages import LIST, make_job, shown_ids, task_rows, text_of
 from tests.support.helpers import second_connection, sql
 from tests.support.monitoring import append, fail
 
@@ -32,16 +32,14 @@ def record(task_path, ran, waited=(), **outcomes):
 
 
 def table(client, query=""):
-    """The rows by task name, each keyed by column heading."""
-    headings, *rows = rows_of(text_of(client.get(TASKS + query)), "pgqueue-cards pgqueue-tasks")
-    return {row[0].split()[0]: dict(zip(headings, row, strict=True)) for row in rows}
+    return task_rows(text_of(client.get(TASKS + query)))
 
 
 def test_a_row_has_counts_rates_and_percentiles(viewer):
     record("shop.tasks.export", [2.98] * 18 + [55, 58], [0.02] * 20, done=17, retried=2, failed=1, expired=4)
 
     assert table(viewer)["export"] == {
-        "Task": "export shop.tasks.export Dead letters",
+        "Task": "export shop.tasks",
         "Attempts": "20",
         "Failure rate": "15%",
         "Failed jobs": "1",
@@ -89,6 +87,20 @@ def test_rows_are_sorted_and_invalid_parameters_fall_back(viewer):
     first = [next(iter(table(viewer, query))) for query in queries]
 
     assert first == ["busy", "slow", "busy", "flaky", "slow", "busy"]
+
+
+def test_each_number_is_below_the_link_that_sorts_by_it(viewer):
+    append(done=1, expired=1, cancelled=1)
+    labels = task_stats.BACKLOG_LABELS | {name: column.label for name, column in task_stats.COLUMNS.items()}
+
+    page = text_of(viewer.get(f"{TASKS}?o=task"))
+
+    orders = [re.findall(r"o=-(\w+)", each) for each in re.findall(r"<th [^>]*pgqueue-number.*?</th>", page, re.S)]
+    cells = [
+        re.findall('data-label="(.*?)"', each) for each in re.findall("<td [^>]*pgqueue-number.*?</td>", page, re.S)
+    ]
+    assert [[labels[name] for name in names] for names in orders] == cells
+    assert [name for names in orders for name in names] == list(labels)
 
 
 def test_the_period_selects_the_counters(viewer):
@@ -140,7 +152,7 @@ def test_a_locked_table_is_reported(viewer):
         assert "The job tables are locked" in text_of(viewer.get(TASKS))
 
 
-def test_a_path_can_break_after_dots_and_underscores(admin):
+def test_a_name_can_break_after_underscores(admin):
     append(task_path="shop.tasks._send_<b>", done=1)
 
-    assert b"shop.<wbr>tasks._<wbr>send_<wbr>&lt;b&gt;" in admin.get(f"{LIST}tasks/").content
+    assert b">_<wbr>send_<wbr>&lt;b&gt;" in admin.get(f"{LIST}tasks/").content

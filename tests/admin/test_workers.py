@@ -5,6 +5,7 @@ from datetime import timedelta
 import pytest
 from django.utils import timezone
 
+from django_pgqueue.admin import WorkerAdmin
 from django_pgqueue.models import Worker
 from tests.support.admin_pages import history, make_job, messages_of, text_of, without_tags
 from tests.support.helpers import second_connection, sql
@@ -100,3 +101,10 @@ def test_a_worker_of_an_earlier_release_has_no_button(admin):
 
     assert "cannot be drained" in page
     assert "Stop claiming" not in page
+
+
+def test_page_has_no_button_for_an_action_that_a_subclass_removes(admin, monkeypatch):
+    monkeypatch.setattr(WorkerAdmin, "actions", ("resume",))
+
+    assert "Stop claiming" not in page_of(admin, make_worker("a"))
+    assert "Resume claiming" in page_of(admin, make_worker("b", drained_at=timezone.now()))

@@ -1,9 +1,12 @@
-"""What only a layout shows: the navigation bar on a phone, and long error names."""
+"""What only a layout shows: the navigation bar on a phone, the Tasks page on a laptop, and long names."""
 
 import pytest
 
 from tests.admin.conftest import MAIN_PAGES
+from tests.support import busy_site
 from tests.support.admin_pages import make_attempt, make_job, page_of
+from tests.support.monitoring import append
+from tests.support.schedules import make_schedule
 
 # The parts of a name are separate text nodes, and one that is broken has a rectangle on each line.
 BROKEN_WORDS = """
@@ -50,3 +53,30 @@ def test_error_names_break_only_between_their_parts(visit):
             assert page.locator(".pgqueue-name").evaluate_all(BROKEN_WORDS) == [], (address, width)
             assert page.evaluate("document.documentElement.scrollWidth") == width, (address, width)
     assert page.locator(".pgqueue-error").bounding_box()["width"] > 350
+
+
+@pytest.mark.usefixtures("_in_each_language")
+def test_tables_fit_a_laptop_and_a_task_takes_two_lines(visit):
+    busy_site.fill()
+    append(task_path="shop.subscriptions.billing.tasks.send_reminder", done=1, failed=1, expired=1, cancelled=1)
+    page = visit(viewport={"width": 1280, "height": 720})
+
+    for name in ("Overview", "Tasks"):
+        page.goto(MAIN_PAGES[name])
+        overflows = page.locator(".pgqueue-module").evaluate_all("all => all.map(e => e.scrollWidth - e.clientWidth)")
+        assert set(overflows) == {0}, name
+
+    rows = page.locator(".pgqueue-tasks tbody tr").all()
+    assert max(row.bounding_box()["height"] for row in rows) < 3 * 20  # A line has 20 pixels.
+
+
+def test_schedule_names_break_only_between_their_parts(visit):
+    make_schedule(name="shop.subscriptions.tasks.remind_customers_of_their_abandoned_baskets")
+    page = visit()
+    page.goto(MAIN_PAGES["Schedules"])
+
+    for width in (390, 800, 1280):
+        page.set_viewport_size({"width": width, "height": 900})
+
+        assert page.locator(".field-name a").count() == 1
+        assert page.locator(".field-name a").evaluate_all(BROKEN_WORDS) == [], width

@@ -72,9 +72,9 @@ def test_overview_guides_operator_through_incident(visit, night, start_worker):
     unserved = problem(r"No worker serves queue 'slow': 140 jobs are waiting, the oldest for 12 min")
     locked = problem(rf"waiting .*for a lock held by session {night.info.backend_pid} \(idle in transaction.*'shell'\)")
     failing = [
-        problem("send_receipt has failed 412 times since .*ConnectionRefusedError"),
-        problem("charge_card has failed 321 times since .*PermissionError"),
-        problem("update_index has failed 277 times since .*TimeoutError"),
+        problem("send_receipt has had 412 failed attempts since .*ConnectionRefusedError"),
+        problem("charge_card has had 321 failed attempts since .*PermissionError"),
+        problem("update_index has had 277 failed attempts since .*TimeoutError"),
     ]
     gone = problem("Worker .* has not sent a heartbeat")
     stuck = problem(r"\(sum_up_stock\) has been running for 2 h")
@@ -104,7 +104,7 @@ def test_overview_guides_operator_through_incident(visit, night, start_worker):
     Mark.objects.create(note=night_tasks.MENDED)
     for _cause in FAILURES:
         page.goto(OVERVIEW)
-        problem("has failed").first.get_by_role("link", name="Show").click()
+        problem("failed attempts").first.get_by_role("link", name="Show").click()
         page.locator("#action-toggle").check()
         page.get_by_role("button", name=re.compile("Select all")).click()
         page.get_by_label("Action:").select_option("requeue")

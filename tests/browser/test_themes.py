@@ -21,7 +21,7 @@ from tests.support.packages import programs_with
 from tests.support.projects import Project, server_environment
 from tests.support.schedules import SchedulingWorker
 
-PACKAGES = ("django-unfold", "django-jazzmin==4.*", "django-grappelli==5.*")
+PACKAGES = ("django-unfold", "django-jazzmin==4.*", "django-grappelli==5.*", "djangocms-admin-style", "django-daisy")
 APP = "/admin/django_pgqueue/"
 WIDTH, PHONE_WIDTH = 1440, 390
 PHONE_PAGES = ("jobs", "failed-jobs", "confirm")
@@ -31,13 +31,15 @@ CLIPPED_BUTTONS = """
     .filter(button => button.scrollWidth > button.clientWidth).map(button => button.textContent)
 """
 HAS_BORDER = "field => parseFloat(getComputedStyle(field).borderTopWidth) > 0"
+UNREACHABLE = """
+links => links.filter(link => {
+    const box = link.getBoundingClientRect();
+    return !link.contains(document.elementFromPoint(box.x + box.width / 2, box.y + box.height / 2));
+}).map(link => link.textContent)
+"""
+THEMES = ["stock", "unfold", "jazzmin", "grappelli"]
 
 pytestmark = [pytest.mark.browser, pytest.mark.package, pytest.mark.django_db(transaction=True)]
-
-
-@pytest.fixture(params=["stock", "unfold", "jazzmin", "grappelli"])
-def theme(request):
-    return request.param
 
 
 @pytest.fixture
@@ -63,6 +65,18 @@ def is_listening(port):
     return False
 
 
+@pytest.mark.parametrize("theme", [*THEMES, "djangocms_admin_style", "django_daisy"])
+def test_bar_can_be_clicked_without_scrolling(page, shop):
+    links = page.locator(".pgqueue-navigation a")
+
+    for address in (*MAIN_PAGES.values(), page_of(shop.dead), f"{APP}schedule/add/", f"{APP}pause/add/"):
+        page.goto(address)
+
+        assert links.all_text_contents() == list(MAIN_PAGES), address
+        assert links.evaluate_all(UNREACHABLE) == [], address
+
+
+@pytest.mark.parametrize("theme", THEMES)
 def test_every_page_is_usable(page, theme, shop, screenshot):
     def show(name, address=None):
         if address:

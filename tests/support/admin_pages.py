@@ -207,3 +207,14 @@ def without_tags(markup):
 def numbers_of(page):
     [numbers] = re.findall(r'<dl class="pgqueue-numbers">.*?</dl>', page, re.S)
     return [without_tags(each) for each in re.findall(r"<div.*?</div>", numbers, re.S)]
+
+
+def task_rows(page):
+    """The rows of the Tasks page by task name, each keyed by the labels of its values."""
+    [body] = re.findall(r'pgqueue-tasks".*?<tbody(.*?)</tbody>', page, re.S)
+    rows = {}
+    for row in re.findall(r"<tr.*?</tr>", body, re.S):
+        task, *_, trend = map(without_tags, re.findall(r"<t[hd].*?</t[hd]>", row, re.S))
+        numbers = {label: without_tags(text) for label, text in re.findall(r'data-label="(.*?)".*?>(.*?)</div>', row)}
+        rows[task.split()[0]] = {"Task": task, **numbers, "Trend": trend}
+    return rows

@@ -121,7 +121,7 @@ def _row(
     if override := active.get(job.lane):
         limits = override.limits.applied_to(limits)
     if job.status == Status.BLOCKED:
-        reason: str = wait_reason_html(job, call, list_url, with_position=False)
+        reason: str = wait_reason_html(job, call, list_url, is_short=True)
     else:
         reason = "" if oldest is None else gettext("Waiting for a worker.")
     return GroupRow(

@@ -11,7 +11,7 @@ from django.http import HttpRequest, HttpResponse
 from django.template.response import TemplateResponse
 from django.utils.formats import number_format
 from django.utils.safestring import SafeString
-from django.utils.translation import gettext
+from django.utils.translation import gettext, pgettext_lazy
 from django.utils.translation import gettext_lazy as _
 
 from django_pgqueue import registry
@@ -66,12 +66,34 @@ COLUMNS = {
 }
 
 
+class Pair(NamedTuple):
+    """Two numbers that share a column, one above the other. Below a *title*, they have the SHORT_LABELS."""
+
+    names: tuple[str, str]
+    title: Any = ""
+
+
+PAIRS = (
+    Pair(("due", "limited")),
+    Pair(("retrying", "running")),
+    Pair(("attempts", "failure_rate")),
+    Pair(RARE),
+    Pair(("wait_median", "wait_p95"), pgettext_lazy("duration", "Wait")),
+    Pair(("run_median", "run_p95"), pgettext_lazy("duration", "Run")),
+)
+PAIR_OF = {name: pair for pair in PAIRS for name in pair.names}
+SHORT_LABELS = {"wait_median": _("median"), "wait_p95": "p95", "run_median": _("median"), "run_p95": "p95"}
+
+
 class Heading(NamedTuple):
     """A link that sorts the table. *sort* is the value of ``aria-sort`` if it is sorted by this column."""
 
     label: Any
     query: str
     sort: str
+    short_label: Any
+    column: Pair | str
+    column_title: Any
 
 
 class Cell(NamedTuple):
@@ -80,6 +102,10 @@ class Cell(NamedTuple):
     text: str
     is_zero: bool
     query: str = ""  # of the job list
+
+    @property
+    def column(self) -> Pair | str:
+        return PAIR_OF.get(self.name, self.name)
 
 
 class TaskRow(NamedTuple):
@@ -95,7 +121,12 @@ class TaskRow(NamedTuple):
         return breakable(self.name)
 
     @property
+    def module(self) -> str:
+        return self.path.removesuffix(self.name).rstrip(".:")
+
+    @property
     def path_html(self) -> SafeString:
+        """For a project's own template."""
         return breakable(self.path)
 
 
@@ -141,6 +172,9 @@ def _heading(name: str, since: str, order: str) -> Heading:
         label=gettext("Task") if name == "task" else BACKLOG_LABELS.get(name) or COLUMNS[name].label,
         query=urlencode({"since": since, "o": second if order == first else first}),
         sort={name: "ascending", f"-{name}": "descending"}.get(order, ""),
+        short_label=SHORT_LABELS.get(name),
+        column=PAIR_OF.get(name, name),
+        column_title=PAIR_OF[name].title if name in PAIR_OF else "",
     )
 
 

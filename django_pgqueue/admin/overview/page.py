@@ -25,7 +25,12 @@ from django.utils.translation import gettext
 from django_pgqueue.admin import navigation, paused_queues
 from django_pgqueue.admin.action_labels import REQUEUE
 from django_pgqueue.admin.actions import JobActionsAdmin
-from django_pgqueue.admin.readonly import ReadOnlyAdmin, missing_migrations_message, unsupported_database_message
+from django_pgqueue.admin.readonly import (
+    ReadOnlyAdmin,
+    list_actions,
+    missing_migrations_message,
+    unsupported_database_message,
+)
 from django_pgqueue.admin.rendering import worker_state
 from django_pgqueue.admin.rendering.display import copyable
 from django_pgqueue.core.formatting import format_count, format_duration
@@ -35,6 +40,7 @@ from django_pgqueue.db.base import is_lock_conflict
 from django_pgqueue.models import Job, Pause, Worker
 from django_pgqueue.models.databases import jobs_database
 from django_pgqueue.models.stats import QueueStats, Stats, TimeStats
+from django_pgqueue.models.workers import describe_queues
 from django_pgqueue.monitoring.recent import last_hour
 from django_pgqueue.problems.detection import detect_problems, read_transaction
 from django_pgqueue.problems.problem import Link, Problem, Remedy, Severity
@@ -71,6 +77,7 @@ class QueueRow(NamedTuple):
     failed: str
     pauses: list[Pause]
     paused_by: str
+    paused_until: str
     is_between_runs: bool
 
 
@@ -140,6 +147,10 @@ class Overview:
     @cached_property
     def can_pause(self) -> bool:
         return self._has_permission("add", Pause)
+
+    @cached_property
+    def can_resume(self) -> bool:
+        return self.can_pause and "resume" in list_actions(self._site.get_model_admin(Pause), self._request)
 
     def _has_permission(self, action: str, model: type[models.Model]) -> bool:
         if self.unsupported or not self._site.is_registered(model):
@@ -233,6 +244,7 @@ class Overview:
                 failed=format_count(queue.failed),
                 pauses=pauses,
                 paused_by=" ".join(map(paused_queues.describe, pauses)),
+                paused_until=paused_queues.describe_end(pauses),
                 is_between_runs=any(queues.serves(queue.queue_name) for queues in self.stats.periodic),
             )
 
@@ -274,7 +286,7 @@ class Overview:
                 name=worker.name,
                 url=self._url("django_pgqueue_worker_change", args=[worker.pk]),
                 state=worker_state.state_of(worker, has_jobs=bool(jobs)),
-                queues=worker.queues,
+                queues=describe_queues(worker),
                 slots=worker.concurrency,
                 busy=min(len(jobs), worker.concurrency),
                 jobs=[worker_state.describe(job, self._site.name) for job in jobs[:SHOWN_JOBS]],

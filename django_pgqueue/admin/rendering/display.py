@@ -39,7 +39,7 @@ def datetime_html(timestamp: datetime) -> SafeString:
     exact = local.isoformat()
     # Django's English formats omit seconds. The no-break space keeps the time and its zone together.
     time_and_zone = f"{local:%H:%M:%S}\N{NO-BREAK SPACE}{local.tzname()}"
-    text = f"{date_format(local, 'SHORT_DATE_FORMAT')} {time_and_zone}"
+    text = f"{date_format(local)}, {time_and_zone}"
     return format_html('<time datetime="{}" title="{}">{}</time>', exact, exact, text)
 
 

@@ -6,7 +6,7 @@ can't replace a field of the same name, and projects name these fields in their 
 replaced once the list has been built.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 
 from django.contrib import admin
 from django.contrib.admin.views.main import ChangeList
@@ -17,6 +17,10 @@ IDENTIFIERS = ("id", "job_id", "process_id")
 
 def unlocalize_identifiers(changelist: ChangeList) -> None:
     columns = {field.name: _text_column(field) for field in changelist.opts.fields if field.name in IDENTIFIERS}
+    replace_columns(changelist, columns)
+
+
+def replace_columns(changelist: ChangeList, columns: Mapping[str, Callable[..., str | None]]) -> None:
     for option in ("list_display", "list_display_links", "sortable_by"):
         if names := getattr(changelist, option):
             setattr(changelist, option, [columns.get(name, name) for name in names])

@@ -83,11 +83,15 @@ def _template(job: Job, *, is_due: bool) -> str:
 
 
 def wait_reason_html(
-    job: Job, call: Call, list_url: str, site_name: str | None = None, *, with_position: bool = True
+    job: Job, call: Call, list_url: str, site_name: str | None = None, *, is_short: bool = False
 ) -> SafeString:
-    """Describe why *job* waits, with links to the blocking job or effect, and to the jobs ahead of it."""
+    """
+    Describe why *job* waits, with a link to the blocking job or effect.
+
+    Unless the text *is_short*, it also describes the group's override and links to the jobs ahead.
+    """
     sentences: list[Any] = []
-    if reason := wait_reason(job):
+    if reason := wait_reason(job, with_override=not is_short):
         values = dict(reason.values)
         if "job" in values:
             values["job"] = job_link(list_url, values["job"])
@@ -96,7 +100,7 @@ def wait_reason_html(
                 url = reverse("admin:django_pgqueue_effect_changelist", current_app=site_name)
                 values["effect"] = job_link(url, values["effect"])
         sentences.append(format_html(reason.template, **values) if values else reason.template)
-    if with_position and job.lane and (position := queue_position(job)):
+    if not is_short and job.lane and (position := queue_position(job)):
         query = urlencode({"q": group_search(job, call), "status": Status.BLOCKED.value})
         sentences.append(format_html('<a href="{}?{}">{}</a>', list_url, query, position))
     return format_html_join(" ", "{}", ((sentence,) for sentence in sentences))

@@ -3,9 +3,10 @@
 import os
 
 THEME = os.environ["THEME"]
+THEME_APPS = {"stock": [], "django_daisy": ["django_daisy", "django.contrib.humanize"]}
 DATABASES = {"default": {"ENGINE": "django.db.backends.postgresql", "NAME": os.environ["DATABASE_NAME"]}}
 INSTALLED_APPS = [
-    *([] if THEME == "stock" else [THEME]),  # A theme must precede the admin.
+    *THEME_APPS.get(THEME, [THEME]),  # A theme must precede the admin.
     "django.contrib.admin",
     "django.contrib.auth",
     "django.contrib.contenttypes",
