@@ -6,6 +6,7 @@ VENV = .venv
 PIP = $(VENV)/bin/python -m pip --disable-pip-version-check -qq
 MANAGE = $(VENV)/bin/python example_project/manage.py
 MINUTES = 1
+PORT = 8000
 # Each test process starts its own PostgreSQL, and tests/conftest.py derives their number from the cores.
 # With DATABASE_URL, the tests run in a single process.
 TEST_PROCESSES = $(if $(DATABASE_URL),0,auto)
@@ -19,7 +20,7 @@ PEERS = graphile-worker,pgqueuer,django-tasks-db
 
 help:
 	@echo "make demo      place orders, run a worker, deliver mails, check them all"
-	@echo "make run       the example shop with one worker, on http://127.0.0.1:8000/"
+	@echo "make run       the example shop with one worker, on http://127.0.0.1:8000/; PORT=8001 for another port"
 	@echo "make test      the fast tests, which need nothing but Python"
 	@echo "make test-all  every test; some need PgBouncer, RabbitMQ, Chromium, npm, PyPI, git history or time"
 	@echo "make mutants   make small changes to the SQL and Python, and list those that no test notices; MODULE=db/claim"
@@ -34,7 +35,7 @@ demo: $(VENV)/.demo
 	@$(MANAGE) demo
 
 run: $(VENV)/.demo
-	@$(MANAGE) runshop
+	@$(MANAGE) runshop $(PORT)
 
 test: $(VENV)/.test
 	@$(VENV)/bin/python -m pytest -n $(TEST_PROCESSES) --dist worksteal

@@ -1,9 +1,11 @@
+import socket
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 
 from django.conf import settings
 from django.contrib.auth import get_user_model
-from django.core.management import BaseCommand, CommandParser, call_command
+from django.contrib.staticfiles.management.commands import runserver
+from django.core.management import BaseCommand, CommandError, CommandParser, call_command
 
 from shop.demo.mail_server import MailServer
 from shop.processes import interrupt_on_termination, running_worker
@@ -21,6 +23,7 @@ class Command(BaseCommand):
         parser.add_argument("addrport", nargs="?", default="127.0.0.1:8000", help="default: %(default)s")
 
     def handle(self, *, addrport: str, **options: object) -> None:
+        _check_address(addrport)
         call_command("migrate", verbosity=0)
         users = get_user_model()._default_manager
         if not users.filter(is_superuser=True).exists():
@@ -28,8 +31,37 @@ class Command(BaseCommand):
             self.stdout.write(f"Created the user {STAFF_NAME!r} with the password {STAFF_PASSWORD!r}.")
         self.stdout.write(f"Receipts go to {settings.RECEIPT_DESTINATION}.")
         interrupt_on_termination()
-        with _mail_server() as environment, running_worker("--reload", log=None, **environment):
-            call_command("runserver", addrport, use_reloader=False)
+        with ExitStack() as stack:
+            call_command(_ServerWithWorker(stack), addrport, use_reloader=False)
+
+
+def _check_address(addrport: str) -> None:
+    host, _, port = addrport.rpartition(":")
+    family = socket.AF_INET6 if host.startswith("[") else socket.AF_INET
+    try:
+        socket.create_server((host.strip("[]") or "127.0.0.1", int(port)), family=family).close()
+    except (OSError, OverflowError, ValueError) as error:
+        other = 8002 if port == "8001" else 8001
+        raise CommandError(
+            f"Cannot listen on {addrport}: {error}.\nTo use another port, run: make run PORT={other}"
+        ) from None
+
+
+class _ServerWithWorker(runserver.Command):
+    """
+    Starts the worker once the port is bound, and leaves it to *stack* to stop it.
+
+    If the port was taken after the check, ``runserver`` calls ``os._exit()``, which would leave a worker running.
+    """
+
+    def __init__(self, stack: ExitStack) -> None:
+        super().__init__()
+        self._stack = stack
+
+    def on_bind(self, server_port: int) -> None:
+        environment = self._stack.enter_context(_mail_server())
+        self._stack.enter_context(running_worker("--reload", log=None, **environment))
+        super().on_bind(server_port)
 
 
 @contextmanager
