@@ -49,7 +49,7 @@ SELECT is_own, is_complete, COALESCE(definition.key, ''), definition.value ->> '
           FROM django_pgqueue_declaration
           JOIN django_pgqueue_worker ON name = worker
          WHERE backend = %(backend)s
-           AND (worker = %(worker)s OR {IS_ALIVE})
+           AND (worker = %(worker)s OR {IS_ALIVE} OR %(includes_silent)s AND stopped_at IS NULL)
      ) AS declaration
   LEFT JOIN LATERAL jsonb_each(definitions) AS definition ON true
 """
@@ -112,9 +112,11 @@ def delete_declaration(connection: Connection, worker: str) -> None:
     change(connection, DELETE_SQL, {"worker": worker})
 
 
-def read_declarations(connection: Connection, backend: str, worker: str) -> Declarations:
-    """Return the declarations of *worker* and of the live workers of *backend*."""
-    rows = fetch(connection, DECLARED_SQL, {"backend": backend, "worker": worker})
+def read_declarations(
+    connection: Connection, backend: str, worker: str, *, includes_silent: bool = False
+) -> Declarations:
+    """Return the declarations of *worker* and of the live workers of *backend*, or also of those that seem dead."""
+    rows = fetch(connection, DECLARED_SQL, {"backend": backend, "worker": worker, "includes_silent": includes_silent})
     own = [row for row in rows if row[0]]
     return Declarations(
         all={(name, fingerprint) for _, _, name, fingerprint, *_ in rows if name},

@@ -45,7 +45,14 @@ SELECT (
              FROM django_pgqueue_scheduleprogress
             WHERE schedule_id = ANY(%(ids)s::bigint[])
        ),
-       clock_timestamp()
+       clock_timestamp(),
+       (
+           SELECT max(seen_at)::text
+             FROM django_pgqueue_worker
+            WHERE backend = %(backend)s
+              AND stopped_at IS NULL
+              AND seen_at >= statement_timestamp() + interval '{CLOCK_TOLERANCE_SECONDS:g} s'
+       )
 """
 
 # OFFSET 0 forces one index lookup per schedule. If the statistics date from when the table was empty, a plain join
@@ -262,6 +269,7 @@ class Poll(NamedTuple):
     versions: tuple[str, str | None]
     due_in: float | None
     now: datetime
+    future_heartbeat: str | None  # the latest that remains from before the clock was set back
 
     @property
     def has_schedules(self) -> bool:
@@ -367,8 +375,8 @@ class TickResult(NamedTuple):
 def poll(connection: Connection, backend: str, ids: Sequence[int]) -> Poll:
     """Return values that reveal any change, and the time until the first of the schedules *ids* is due."""
     parameters = {"backend": backend, "ids": list(ids)}
-    [(schedules, declarations, due_in, now)] = fetch(connection, POLL_SQL, parameters)
-    return Poll((schedules, declarations), due_in, _in_utc(now))
+    [(schedules, declarations, due_in, now, future_heartbeat)] = fetch(connection, POLL_SQL, parameters)
+    return Poll((schedules, declarations), due_in, _in_utc(now), future_heartbeat)
 
 
 def states(connection: Connection, backend: str) -> list[ScheduleState]:

@@ -4,6 +4,7 @@ import pytest
 from django.db import connection
 
 from django_pgqueue.db.declarations import declare, named_after_tasks, read_declarations
+from django_pgqueue.db.workers import mark_stopped
 from django_pgqueue.models import Declaration, Schedule
 from tests.support.app.tasks import nothing
 from tests.support.monitoring import register_fake_worker
@@ -53,3 +54,12 @@ def test_only_a_declared_schedule_with_the_default_name_can_be_renamed(change):
     Schedule.objects.update(**{"fingerprint": "f"} | change)
 
     assert named_after_tasks(connection, "default") == ([] if change else [nothing.module_path])
+
+
+def test_a_run_that_has_ended_is_not_among_the_silent_workers():
+    for name in ("silent", "ended"):
+        register_fake_worker(name, seconds_since_seen=HOUR)
+        declare_one(name, name)
+    mark_stopped(connection, "ended")
+
+    assert read_declarations(connection, "default", "own", includes_silent=True).all == {("silent", "f")}

@@ -178,3 +178,16 @@ def test_the_most_overdue_schedule_comes_first():
     ids = [planned("a"), planned("b", -HOUR)]
 
     assert schedules.backlog(connection, ids) == schedules.lock_due(connection, ids, 10) == ids[::-1]
+
+
+def test_only_a_running_worker_of_the_backend_has_a_future_heartbeat():
+    declare_on("foreign", backend="other")
+    declare_on("stopped")
+    Worker.objects.update(seen_at=ago(-HOUR))
+    Worker.objects.filter(name="stopped").update(stopped_at=ago(-HOUR))
+    declare_on("live")
+    assert schedules.poll(connection, "default", []).future_heartbeat is None
+
+    Worker.objects.update(seen_at=ago(-HOUR))
+
+    assert schedules.poll(connection, "default", []).future_heartbeat

@@ -9,6 +9,7 @@ from django.core.management import call_command
 from django.db.models import F
 from django.utils import timezone
 
+from django_pgqueue.db.workers import SILENT_AFTER_SECONDS
 from django_pgqueue.models import Job, LaneCall, Schedule, ScheduleProgress, Worker
 from tests.support.documents import DOCS, blocks
 from tests.support.helpers import claim_one, enqueue, here, row
@@ -117,15 +118,73 @@ def test_a_worker_counts_as_alive_only_after_another_heartbeat(run_interval):
     assert verdicts() == {True}
 
 
-def test_a_dead_worker_does_not_keep_its_definition_active():
+def test_a_dead_worker_does_not_keep_its_definition_active(clock):
     with SchedulingWorker("old", {"sync": definition(priority=1)}) as old:
         old.work()
     set_clock_back(HOURS)
 
     with SchedulingWorker("new", {"sync": definition(priority=2)}) as new:
         new.work()
+        assert Schedule.objects.get().priority == 1
+        clock.now += SILENT_AFTER_SECONDS + 1
+        new.work()
 
     assert Schedule.objects.get().priority == 2
+
+
+@pytest.mark.parametrize("by", [HOURS, -HOURS], ids=["back", "forward"])
+@pytest.mark.parametrize("other_code", [{}, {"sync": definition(priority=2)}], ids=["removed", "changed"])
+def test_a_live_worker_keeps_its_definition_through_each_change(clock, by, other_code):
+    def is_kept():
+        other.work()
+        return Schedule.objects.filter(priority=1, retired_at=None).exists()
+
+    with SchedulingWorker("a", {"sync": definition(priority=1)}) as live, SchedulingWorker("b", other_code) as other:
+        live.work()
+        other.work()
+        for _ in range(2):
+            set_clock_back(by)
+            other.scheduler._polled_at += by
+            other.report()
+            assert is_kept()
+            clock.now += SILENT_AFTER_SECONDS - 1
+            assert is_kept()
+            live.report()
+            clock.now += 2
+            assert is_kept()
+
+        live.miss_heartbeats()
+        assert not is_kept()
+
+
+def test_a_burst_retires_no_schedule_of_a_worker_that_has_yet_to_report():
+    with SchedulingWorker("live", {"sync": definition()}) as live:
+        live.work()
+    set_clock_back(HOURS)
+
+    with SchedulingWorker("cron", {}, burst=True, schedules=True) as cron:
+        cron.work()
+
+    assert Schedule.objects.get().retired_at is None
+
+
+@pytest.mark.parametrize("is_retired", [True, False])
+@pytest.mark.parametrize("every", ["1m", "2m"])
+def test_a_restart_repeats_no_run(every, is_retired):
+    with SchedulingWorker("old", {"sync": definition(every="1m")}) as old:
+        old.work()
+        make_tick("sync")
+        old.work()
+        old.shut_down()
+    set_clock_back(HOURS)
+
+    with SchedulingWorker("new", {} if is_retired else None) as new:
+        new.work()
+        new.declare({"sync": definition(every=every)})
+        new.work()
+
+    assert progress("sync").next_at > progress("sync").last_at
+    assert "'sync'" in findings()["future_time"].text
 
 
 def test_the_remedy_lets_only_the_jobs_of_dead_workers_be_recovered(clock):

@@ -50,8 +50,7 @@ class BurstScheduler(Scheduler):
         if self._unfinished:
             with self._session.single() as connection:
                 self._unfinished = schedules.with_live_jobs(connection, self._unfinished)
-        with self._session.single() as connection:
-            poll = schedules.poll(connection, self._config.backend, self._served)
+        poll = self._poll()
         if poll.versions != self._versions:
             return Unfinished(self._reconcile(poll))
         if not self._has_declared:

@@ -34,6 +34,7 @@ from django_pgqueue.db.batches import Refused, savepoint, write_isolating_errors
 from django_pgqueue.db.client.connection import Session
 from django_pgqueue.db.declarations import Declarations, delete_declaration, read_declarations
 from django_pgqueue.db.schedules import Adopted, Due, Plan, Poll, ScheduleState, Tick, TickResult
+from django_pgqueue.db.workers import SILENT_AFTER_SECONDS
 from django_pgqueue.schedules import Missed, Timing, first_tick_of_successor
 from django_pgqueue.worker.config import WorkerConfig
 
@@ -43,6 +44,7 @@ logger = logging.getLogger("django_pgqueue")
 
 POLL_INTERVAL_SECONDS = 1.0  # between polls for changed schedules
 IDLE_POLL_INTERVAL_SECONDS = 10.0  # the same while there are no schedules
+MAX_POLL_GAP = timedelta(seconds=15)  # more time between two polls suggests a clock change or an outage
 BUSY_PAUSE_SECONDS = 0.2  # after changes, and while another worker is enqueuing or reconciling
 LOCKED_PAUSE_SECONDS = 5.0  # before retrying a job whose key was locked
 TICK_BATCH_SIZE = 50  # per transaction, during which no leases are renewed
@@ -77,6 +79,8 @@ class Scheduler:
         self._session = session
         self._versions: object = None  # Poll.versions as of the last time that nothing needed reconciling
         self._polled_at: datetime | None = None  # by the database clock
+        self._future_heartbeat: str | None = None  # as of that poll
+        self._heartbeats_due_at: float | None = None  # monotonic; while this is set, no worker counts as dead
         self._has_declared = False  # whether a child has imported all tasks
         self._is_complete = True  # whether all of those imports succeeded
         self._declared: dict[str, str] = {}  # name -> fingerprint of the schedules in this worker's code
@@ -99,11 +103,7 @@ class Scheduler:
         """Run one step. Return the seconds until the next."""
         if self._backlog:  # a poll reads every schedule, so skip it between batches
             return self._enqueue_backlog()
-        with self._session.single() as connection:
-            poll = schedules.poll(connection, self._config.backend, self._served)
-        if self._polled_at is not None and poll.now < self._polled_at:
-            self._versions = None  # The clock was set back. Reconciling logs the schedules that are affected.
-        self._polled_at = poll.now
+        poll = self._poll()
         if poll.versions != self._versions:
             return self._reconcile(poll)
         if poll.due_in is not None and poll.due_in <= 0:
@@ -119,6 +119,23 @@ class Scheduler:
                 delete_declaration(connection, self._name)
         except psycopg.Error as error:
             logger.debug("Could not delete the worker's schedule declarations: %s", error)
+
+    def _poll(self) -> Poll:
+        with self._session.single() as connection:
+            poll = schedules.poll(connection, self._config.backend, self._served)
+        if self._polled_at is not None and poll.now < self._polled_at:
+            self._versions = None  # The clock was set back. Reconciling logs the schedules that are affected.
+        self._await_heartbeats(poll)
+        self._polled_at, self._future_heartbeat = poll.now, poll.future_heartbeat
+        return poll
+
+    def _await_heartbeats(self, poll: Poll) -> None:
+        """After a clock change or an outage, live workers seem dead. Keep their definitions until they can report."""
+        has_gap = self._polled_at is not None and poll.now - self._polled_at > MAX_POLL_GAP
+        if has_gap or poll.future_heartbeat not in (None, self._future_heartbeat):
+            self._heartbeats_due_at = clock.now() + SILENT_AFTER_SECONDS
+        elif self._heartbeats_due_at is not None and clock.now() > self._heartbeats_due_at:
+            self._heartbeats_due_at = self._versions = None
 
     # ---- Reconciling definitions
 
@@ -148,7 +165,8 @@ class Scheduler:
 
     def _state(self, connection: Connection) -> tuple[list[ScheduleState], Declarations]:
         backend = self._config.backend
-        declarations = read_declarations(connection, backend, self._name)
+        awaits_heartbeats = self._heartbeats_due_at is not None
+        declarations = read_declarations(connection, backend, self._name, includes_silent=awaits_heartbeats)
         states = schedules.states(connection, backend)
         for each in states:
             if (
@@ -328,6 +346,8 @@ def _plan(row: ScheduleState | Adopted, find: Callable[[], datetime]) -> Plan:
 def _first_tick(adopted: Adopted, before: ScheduleState | None) -> datetime:
     """Return the first tick of the *adopted* definition. A new schedule doesn't backfill missed ticks."""
     new = _timing(adopted)
+    if before is not None and before.is_retired and before.last_at is not None:
+        return new.next(max(adopted.changed_at, before.last_at))  # The clock may have been set back since that tick.
     if before is None or before.is_retired or before.next_at is None or before.planned_for != before.changed_at:
         return new.next(adopted.changed_at)
     after = partial(first_tick_of_successor, new, planned=before.next_at, last=before.last_at, now=adopted.changed_at)
