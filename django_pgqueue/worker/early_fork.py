@@ -91,15 +91,15 @@ class EarlyFork:
         ]
 
     def _remedy(self, obstacles: list[str]) -> str:
-        """Suggest skipping the system checks if they have caused all *obstacles*."""
+        """Suggest skipping the system checks if all *obstacles* appeared during them. They may have imported tasks."""
         if self._before_checks is None or self._before_checks.intersection(obstacles):
             return ""
         # Celery runs the checks again when it imports its tasks.
         for_celery = " and set CELERY_SKIP_CHECKS=1" if apps.is_installed("django_pgqueue.contrib.celery") else ""
         return (
-            f"The system checks or their imports caused this. To avoid it, add --skip-checks{for_celery}, and run "
-            "'manage.py check' when you deploy. Jobs then miss the signal receivers that only your URLs, middleware "
-            "or template libraries connect."
+            "This began during the system checks. If the cause is a tasks module or one of its imports, change that "
+            f"module. Otherwise it may help to add --skip-checks{for_celery}, and run 'manage.py check' when you "
+            "deploy. Jobs then miss the signal receivers that only your URLs, middleware or template libraries connect."
         )
 
     def _fork(self, restore_signals: Callable[[], None]) -> Server:

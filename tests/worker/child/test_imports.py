@@ -502,7 +502,7 @@ def test_a_check_that_prevents_sharing_gets_a_remedy_that_works(site, has_bridge
     assert warned.wait() == 0
     repaired = site.start("--preload all --burst --concurrency 1 --skip-checks", CELERY_SKIP_CHECKS="1" * has_bridge)
 
-    assert re.search("In spite of --preload all.* --skip-checks.* receivers", warned.log)
+    assert re.search("In spite of --preload all.* a tasks module.* may help.* --skip-checks.* receivers", warned.log)
     assert ("CELERY_SKIP_CHECKS=1" in warned.log) == has_bridge
     assert repaired.wait() == 0
     assert not repaired.warnings
