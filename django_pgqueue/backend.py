@@ -14,6 +14,7 @@ from functools import cached_property
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
+from django.apps import apps
 from django.core.checks import CheckMessage
 from django.db import ProgrammingError, connections, transaction
 from django.db.transaction import TransactionManagementError
@@ -47,6 +48,7 @@ from .db.job_columns import NewJob
 from .db.result_wait import why_waiting_is_endless
 from .exceptions import JobKeyHeld, UnknownDependency
 from .execution import middleware, results, tracing
+from .execution.connections.during_setup import closing_during_setup
 from .tasks import InvalidTaskOption, JobResult
 from .tasks import Task as OurTask
 
@@ -101,6 +103,7 @@ class PgQueueBackend(ConfiguredBackend):
             )
 
     @alters_data
+    @closing_during_setup
     def enqueue(self, task: Task, args: Sequence[Any], kwargs: dict[str, Any]) -> JobResult:
         """See `Task.enqueue`. Send ``task_enqueued`` if a job was created."""
         self._check(task)
@@ -120,6 +123,7 @@ class PgQueueBackend(ConfiguredBackend):
         return result
 
     @alters_data
+    @closing_during_setup
     def enqueue_many(self, task: Task, calls: Iterable[Any], job_keys: Iterable[str | None] | None = None) -> list[int]:
         """See `Task.enqueue_many`."""
         self._check(task)
@@ -180,8 +184,7 @@ class PgQueueBackend(ConfiguredBackend):
         except ProgrammingError as error:
             text = str(error).partition("\n")[0]
             if is_schema_missing(error) and "django_pgqueue_" in text:
-                command = f"{migrate_command(self.database)} django_pgqueue"
-                error.args = (f"The job tables are not ready ({text}). Run '{command}' before enqueuing.",)
+                error.args = (f"The job tables are not ready ({text}). {_remedy_for_missing_tables(self.database)}",)
             raise
 
     @contextmanager
@@ -314,6 +317,16 @@ class PgQueueBackend(ConfiguredBackend):
             on_dependency_failure=options.on_dependency_failure if options.depends_on else None,
             **self.job_options(task),
         )
+
+
+def _remedy_for_missing_tables(alias: str) -> str:
+    command = f"{migrate_command(alias)} django_pgqueue"
+    if apps.ready:  # The system checks of `migrate` still import the URLs.
+        return f"Run '{command}' before enqueuing. If a module enqueues when it is imported, move that call first."
+    return (
+        "This call runs during Django's setup, so it stops 'migrate' too. Move it out of AppConfig.ready() or the "
+        f"module's top level, for example into a management command that you run after '{command}'."
+    )
 
 
 def _job_id(result_id: object) -> int:

@@ -125,3 +125,40 @@ def follow(block: Block, project: Project, database: str) -> None:
         first_line, text = block.text.split("\n", 1)
         with (project.directory / block.file_name).open("a" if first_line.endswith("at the end") else "w") as file:
             file.write(text.replace('"mysite"', f'"{database}"'))
+
+
+CELERY_SITE_SETTINGS = """
+SECRET_KEY = "unused"
+INSTALLED_APPS = ["shop", "django_pgqueue", "django_pgqueue.contrib.celery"]
+DATABASES = {"default": {"ENGINE": "django.db.backends.postgresql", "NAME": %r}}
+TASKS = {"default": {"BACKEND": "django_pgqueue.PgQueueBackend", "QUEUES": [], "OPTIONS": {"BROKER_URL": "memory://"}}}
+PGQUEUE_CELERY_APP = "shop.tasks.app"
+"""
+CELERY_SITE_TASKS = """
+from celery import Celery
+
+from django_pgqueue import task
+from django_pgqueue.models import Job
+
+app = Celery(broker="pgqueue://")
+
+@app.task
+def legacy():
+    pass
+
+@task
+def count():
+    return Job.objects.count()
+
+@task
+async def acount():
+    return await Job.objects.acount()
+"""
+
+
+def write_celery_site(directory: Path, database: str) -> None:
+    """Write the module ``settings`` and the app ``shop``, which has a sync, an async and a Celery task."""
+    (directory / "settings.py").write_text(CELERY_SITE_SETTINGS % database)
+    (directory / "shop").mkdir()
+    (directory / "shop/__init__.py").touch()
+    (directory / "shop/tasks.py").write_text(CELERY_SITE_TASKS)

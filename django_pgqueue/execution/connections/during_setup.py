@@ -1,0 +1,57 @@
+"""
+Leave no connection open after a call during Django's setup, such as an enqueue in ``AppConfig.ready()``.
+
+A web server may fork after the setup, as ``gunicorn --preload`` does. Processes that inherit the same connection would
+read each other's rows.
+"""
+
+from collections.abc import Callable
+from functools import wraps
+from typing import Any, ParamSpec, TypeVar
+
+from django.apps import apps
+from django.db import connections
+from django.db.backends.postgresql.base import DatabaseWrapper
+
+from .pooling_backends import end_session, has_own_pool
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+def closing_during_setup(function: Callable[P, T]) -> Callable[P, T]:
+    """Until the apps are ready, make *function* close the connections and pools that it opens."""
+
+    @wraps(function)
+    def call(*args: P.args, **kwargs: P.kwargs) -> T:
+        if apps.ready:
+            return function(*args, **kwargs)
+        connected = [each for each in connections.all(initialized_only=True) if each.connection is not None]
+        pools = _open_pools()
+        try:
+            return function(*args, **kwargs)
+        finally:
+            for wrapper in connections.all(initialized_only=True):
+                if wrapper not in connected:
+                    _close(wrapper, had_pool=wrapper.alias in pools)
+
+    return call
+
+
+def _open_pools() -> dict[str, Any]:
+    """Return Django's open pools by alias. Reading a wrapper's ``pool`` would create one."""
+    pools = getattr(DatabaseWrapper, "_connection_pools", {}).copy()
+    return {alias: pool for alias, pool in pools.items() if not pool.closed}
+
+
+def _close(wrapper: Any, *, had_pool: bool) -> None:
+    if wrapper.connection is not None:
+        if not wrapper.autocommit:  # The project has yet to commit the job.
+            return
+        if has_own_pool(wrapper):
+            end_session(wrapper.connection)
+        wrapper.close()
+    pool = None if had_pool else _open_pools().get(wrapper.alias)
+    # A second request for a connection means that another thread has begun to use the pool.
+    if pool is not None and pool.get_stats().get("requests_num", 0) <= 1:
+        wrapper.close_pool()
