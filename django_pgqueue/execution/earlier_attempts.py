@@ -9,10 +9,12 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
+from django.db import connections
+
 from django_pgqueue.core.outcomes import ClaimedJob
 from django_pgqueue.db.claim import EarlierAttempt, earlier_attempts
 
-from .connections.committing import committing
+from .connections.committing import committing, is_in_test
 
 _NEED_ALL_ITEMS = (
     "__add__ __contains__ __delitem__ __eq__ __ge__ __gt__ __imul__ __iter__ __le__ __lt__ __mul__ __ne__ __repr__ "
@@ -71,7 +73,7 @@ def read_all(database: str, job: ClaimedJob) -> list[EarlierAttempt]:
         with committing(database, reconnect=reconnect) as connection:
             return earlier_attempts(connection, [job]).get(job.id, [])
 
-    if not _is_in_event_loop():
+    if not _is_in_event_loop() or any(map(is_in_test, connections.all(initialized_only=True))):
         return read(False)
     # Django refuses queries in this thread, and a list can't be awaited.
     with ThreadPoolExecutor(1, "pgqueue-attempts") as thread:

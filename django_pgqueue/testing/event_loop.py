@@ -3,9 +3,9 @@
 import asyncio
 import os
 import threading
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from contextvars import Context
 from functools import cache, partial
 from typing import Any
@@ -33,10 +33,30 @@ def await_in_shared_loop(function: Callable[[], Awaitable[Any]], *, replaces_own
     if replaces_own or own is None or not own.is_running():
         state.update(main_event_loop=_loop(os.getpid()), main_event_loop_pid=os.getpid(), task_context=None)
     try:
-        return async_to_sync(call)()
+        with _hiding_running_loop():
+            return async_to_sync(call)()
     finally:
         state.clear()
         state.update(before)
+
+
+@contextmanager
+def _hiding_running_loop() -> Iterator[None]:
+    """pytest-playwright leaves a loop running in the thread of sync tests, where ``async_to_sync()`` would refuse."""
+    if (loop := asyncio._get_running_loop()) is None:
+        yield
+        return
+    wrappers = connections.all()
+    asyncio._set_running_loop(None)
+    others = connections.all()  # Django has a second set for when no loop is running.
+    try:
+        for wrapper in wrappers:
+            connections[wrapper.alias] = wrapper
+        yield
+    finally:
+        for wrapper in others:
+            connections[wrapper.alias] = wrapper
+        asyncio._set_running_loop(loop)
 
 
 @cache

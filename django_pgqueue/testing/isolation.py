@@ -38,8 +38,10 @@ RESTORE_SQL = "SELECT set_config(%(name)s, %(value)s, false) WHERE current_setti
 
 
 def run_as_in_a_worker(function: Callable[..., Any], *args: Any) -> Any:
-    """Call *function* in the project's startup state. It gets the test's caches and task backends."""
+    """Call *function* in the project's startup state. It gets the test's connections, caches and task backends."""
     shared: list[tuple[Any, str, Any]] = [(task_backends, each.alias, each) for each in loadable_backends()]
+    # While an event loop such as Playwright's is running, Django keeps the connections in the context too.
+    shared += [(connections, each.alias, each) for each in connections.all()]
     for alias in caches:
         with suppress(Exception):
             shared.append((caches, alias, caches[alias]))
