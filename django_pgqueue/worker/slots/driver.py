@@ -16,6 +16,7 @@ from django_pgqueue.execution import startup
 from django_pgqueue.execution.attempt import FinishedAttempt, Needs, RunningAttempt, Steps
 from django_pgqueue.execution.startup import Environment
 
+from . import leftover_loop
 from .event_loop import EventLoop
 from .job import InFlightJob
 from .sync_calls import SyncCallQueue
@@ -122,6 +123,7 @@ class AsyncAttempt:
                 self._calls.keep_thread()
             step = self._next_step()
         self._calls.end()
+        leftover_loop.check(step.error)
         self._on_last_step()
         return partial(self._on_end, step)
 

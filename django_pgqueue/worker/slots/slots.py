@@ -47,6 +47,7 @@ from django_pgqueue.execution.connections.wrappers import close_obsolete_connect
 from django_pgqueue.execution.startup import Environment
 from django_pgqueue.worker.ipc.claim_table import ClaimTable
 
+from . import leftover_loop
 from .driver import AsyncAttempt
 from .event_loop import EventLoop
 from .job import InFlightJob
@@ -77,7 +78,7 @@ class Slots:
     max_connections: int | None = None
     reuse: Reuse = Reuse.IF_RESET
     finished: deque[InFlightJob] = field(default_factory=deque)
-    is_suspect: bool = False  # An interruption may have broken a shared lock or program, or a slot has failed.
+    is_suspect: bool = False  # An interruption may have broken a shared lock or program, or a slot is unusable.
     runner: AttemptRunner = field(init=False)
     event_loop: EventLoop = field(init=False)
     _threads: Threads = field(init=False)
@@ -94,8 +95,10 @@ class Slots:
     _main_slot_stopped: threading.Event = field(default_factory=threading.Event)
 
     def __post_init__(self, options: AttemptOptions) -> None:
-        pool = ThreadPool("pgqueue-slot", self._report_failure, lambda: self.runner.prepare_thread())
-        other_pool = ThreadPool("pgqueue-async-any", self._report_failure)
+        pool = ThreadPool(
+            "pgqueue-slot", self._report_failure, lambda: self.runner.prepare_thread(), self._become_suspect
+        )
+        other_pool = ThreadPool("pgqueue-async-any", self._report_failure, on_leftover_loop=self._become_suspect)
         self._threads = Threads(pool, other_pool, self.count, self.max_connections)
         self._router = Router(self._threads)
         self.event_loop = EventLoop(self._router.prepare_loop, self._report_failure)
@@ -247,7 +250,7 @@ class Slots:
         job: InFlightJob | None = first
         while job is not None and _place_of(job) is _Place.THREAD:
             attempted = self._attempt_in_thread(job)
-            if job.was_interrupted or self._waiting.empty():
+            if job.was_interrupted or leftover_loop.has_caused_error() or self._waiting.empty():
                 self._replace_if_interrupted(job)
                 return partial(self._finish_and_continue, slot, job, attempted)
             self._finish(job, attempted)
@@ -257,7 +260,9 @@ class Slots:
     def _attempt_in_thread(self, job: InFlightJob) -> FinishedAttempt:
         self._running[job.table_index] = job
         close_obsolete_connections()
-        return Environment.of_thread().new_context().run(attempt.run_steps, self.runner.steps(job))
+        attempted = Environment.of_thread().new_context().run(attempt.run_steps, self.runner.steps(job))
+        leftover_loop.check(attempted.error)
+        return attempted
 
     def _replace_if_interrupted(self, job: InFlightJob) -> None:
         if job.was_interrupted:
@@ -277,7 +282,7 @@ class Slots:
                 self.claim_table.set_deadline(job.table_index, 0.0)
         if type(attempted.outcome) is not Postponed:  # If the child dies, such a job must count as unstarted.
             self.claim_table.finish(job.table_index)
-        if job.was_interrupted:
+        if job.was_interrupted or leftover_loop.has_caused_error():
             self.is_suspect = True
         job.attempted = attempted  # Set last: if the slot fails earlier, the job must count as unfinished.
         self.finished.append(job)

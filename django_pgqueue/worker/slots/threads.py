@@ -16,6 +16,8 @@ from itertools import count
 from queue import SimpleQueue
 from typing import Any, Generic, TypeVar
 
+from . import leftover_loop
+
 logger = logging.getLogger("django_pgqueue")
 
 T = TypeVar("T")
@@ -42,6 +44,7 @@ def call_for(future: Future[Any], function: Callable[[], Any]) -> FollowUp | Non
     try:
         return partial(future.set_result, function())
     except BaseException as error:
+        leftover_loop.check(error)
         return partial(future.set_exception, error)
     finally:
         del future  # Break the reference cycle between this frame and the traceback.
@@ -82,12 +85,23 @@ def is_foreign(thread: threading.Thread) -> bool:
 
 
 class ThreadPool:
-    """Runs work in idle or new threads. Each calls *prepare* when it starts, and *on_error* if its work raises."""
+    """
+    Runs work in idle or new threads. Each calls *prepare* when it starts, and *on_error* if its work raises.
 
-    def __init__(self, name: str, on_error: Callable[[], None], prepare: Callable[[], None] = lambda: None) -> None:
+    A thread calls *on_leftover_loop* and is replaced if an event loop that was left running in it has caused an error.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        on_error: Callable[[], None],
+        prepare: Callable[[], None] = lambda: None,
+        on_leftover_loop: Callable[[], None] = lambda: None,
+    ) -> None:
         self._name = name
         self._prepare = prepare
         self._on_error = on_error
+        self._on_leftover_loop = on_leftover_loop
         self._lock = threading.Lock()
         self._idle: Idle[SimpleQueue[Work | None]] = Idle()  # None stops a thread.
         self._backlog: deque[Work] = deque()
@@ -170,6 +184,9 @@ class ThreadPool:
         thread = threading.current_thread()
         while thread not in self._retiring and (work := inbox.get()) is not None:
             follow_up = self._call(work)
+            if leftover_loop.has_caused_error() and thread not in self._retiring:
+                self._on_leftover_loop()
+                self.replace_current()
             if thread not in self._retiring:
                 self._offer(inbox)
             if follow_up is not None:

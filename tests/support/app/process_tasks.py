@@ -1,5 +1,6 @@
 """Tasks for real workers that look at, or change, the state of their process."""
 
+import asyncio
 import ctypes
 import logging
 import os
@@ -73,3 +74,18 @@ def report_progress_and_sleep(context):
 def hold_the_interpreter(note):
     Mark.objects.create(note=note)
     ctypes.PyDLL(None).system(b"sleep 60")  # PyDLL doesn't release the GIL, and system() isn't ended by a signal
+
+
+@task
+def leave_loop_running():
+    """Mark a loop as running in this thread, as Playwright's ``start()`` does."""
+    loop = asyncio.new_event_loop()
+    loop.close()
+    asyncio._set_running_loop(loop)
+    return os.getpid()
+
+
+@task(max_attempts=2, backoff=0.01)
+def query_and_report_pid():
+    Mark.objects.count()
+    return os.getpid()
