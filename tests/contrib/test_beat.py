@@ -15,6 +15,7 @@ from celery.app.utils import Settings
 from celery.beat import Scheduler
 from celery.schedules import crontab, schedule
 from django.db import DataError
+from kombu import Exchange, Queue
 
 from django_pgqueue import registry, schedules
 from django_pgqueue.contrib.celery import beat
@@ -305,3 +306,68 @@ def test_nothing_is_declared_while_celery_beat_is_responsible(app, changes):
     app.conf.update(changes)
 
     assert declare(app, entry={"task": "mail.send", "schedule": 60}) == {}
+
+
+DIRECT, TOPIC = Exchange("beat_direct"), Exchange("beat_topic", "topic")
+
+
+@pytest.fixture
+def route_entry(app, settings):
+    """Return a function that routes a task and declares an entry for it."""
+    settings.TASKS = {"default": {**settings.TASKS["default"], "QUEUES": []}}
+    app.amqp.queues.add(Queue("videos", DIRECT, "video"))
+    app.amqp.queues.add(Queue("feeds", TOPIC, "feed.#"))
+    app.amqp.queues.add(Queue("urgent", TOPIC, "*.urgent"))
+
+    def route(destination, options=None):
+        app.conf.update(task_routes={tasks.show.name: destination})
+        return declare(app, entry={"task": tasks.show.name, "schedule": 60, "options": options}).get("entry")
+
+    return route
+
+
+@pytest.mark.parametrize(
+    ("route", "options"),
+    [
+        ({"priority": 3}, {}),
+        ({"priority": 3}, {"priority": 0, "queue": "videos"}),
+        ({"queue": None, "serializer": "json"}, {}),
+        ("videos", {}),
+        ({"queue": "feeds"}, {}),
+        ({"routing_key": "video"}, {}),
+        ({"exchange": DIRECT.name, "routing_key": "video", "priority": 2}, {}),
+        ({"exchange": TOPIC, "routing_key": "feed.import"}, {}),
+        ({"queue": "feeds", "routing_key": "mail.urgent"}, {}),
+        ({"queue": Queue("unlisted", TOPIC, "unlisted")}, {}),
+        ({"exchange": TOPIC.name, "routing_key": "feed.urgent"}, {}),
+        ({}, {"exchange": DIRECT.name, "routing_key": "video"}),
+    ],
+)
+def test_a_tick_is_routed_like_a_call(route_entry, route, options):
+    def run():
+        run_jobs(raise_errors=True)
+        return sorted(Job.objects.values_list("queue_name", "priority", "status"))
+
+    tick(route_entry(route, options))
+    scheduled = run()
+    Job.objects.all().delete()
+
+    tasks.show.apply_async(**options)
+
+    assert scheduled == run()
+
+
+@pytest.mark.parametrize(
+    ("route", "reason"),
+    [
+        ({"exchange": DIRECT.name}, "neither a queue nor a routing key"),
+        ({"exchange": DIRECT.name, "routing_key": "audio"}, "No queue in task_queues is bound"),
+        ({"queue": Queue("all", Exchange("beat_fanout", "fanout"))}, "cannot broadcast"),
+    ],
+)
+def test_a_route_that_fails_for_a_call_is_refused_with_its_reason(route_entry, caplog, route, reason):
+    assert route_entry(route) is None
+
+    assert reason in caplog.text
+    with pytest.raises(Exception, match=r"queue"):
+        tasks.show.delay()

@@ -146,3 +146,27 @@ def test_a_dry_run_only_reports(import_beat):
 
     assert lines[0].startswith(r"Would import 'caf\xe9'")
     assert not Schedule.objects.exists()
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"schedule": 0.5},
+        {"args": ["\0"]},
+        {"task": "removed"},
+        {"options": {"exchange": "unbound", "routing_key": "unbound"}},
+    ],
+)
+def test_an_entry_that_workers_refuse_is_reported(import_beat, app, changes):
+    app.conf.beat_schedule = {"report": {"task": "mail.send", "schedule": 60, **changes}}
+
+    assert import_beat(periodic_task())[0].startswith("Cannot import 'report': It is in beat_schedule, but")
+
+
+def test_workers_are_not_said_to_take_entries_that_they_ignore(import_beat, app):
+    app.conf.beat_schedule = {"report": {"task": "mail.send", "schedule": 60}}
+    app.conf.update(broker_transport_options={"schedules": False}, result_expires=None)
+
+    entry, cleanup, _ = import_beat(periodic_task(), periodic_task(name=beat.CLEANUP))
+
+    assert "workers ignore" in entry and "needs no cleanup" in cleanup

@@ -4,6 +4,7 @@ from unittest.mock import patch
 
 import pytest
 from celery import signals
+from django.core.exceptions import SynchronousOnlyOperation
 from django.db import InterfaceError, OperationalError
 
 from django_pgqueue import sources
@@ -18,7 +19,7 @@ from .project import tasks
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
-@pytest.mark.parametrize("error", [OperationalError, InterfaceError])
+@pytest.mark.parametrize("error", [OperationalError, InterfaceError, SynchronousOnlyOperation])
 def test_a_database_failure_before_the_start_does_not_cost_the_task_its_run(error):
     result = tasks.note.delay("once")
 

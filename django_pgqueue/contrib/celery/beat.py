@@ -24,6 +24,7 @@ from kombu.utils import json as kombu_json
 
 from django_pgqueue import Cancel, Task, schedule
 from django_pgqueue.compat import InvalidTask
+from django_pgqueue.models import Schedule
 
 from .conf import Options, get_options, is_broker
 from .publishing import task_to_send
@@ -139,6 +140,15 @@ def _has_sentry_monitors() -> bool:
     return getattr(integration, "monitor_beat_tasks", not hasattr(sdk, "get_client"))
 
 
+def check_entry(app: Celery, name: str, fields: Mapping[str, Any], options: Options) -> None:
+    """Raise `Untranslatable` if workers can't run this entry of ``beat_schedule``."""
+    task, args, kwargs, timing = translate(app, fields, options)
+    if fields["task"] not in app.tasks:
+        raise Untranslatable(f"No Celery task is registered as {fields['task']!r}.")
+    with _refusing_invalid():
+        Schedule.for_task(task, name, args=args, kwargs=kwargs, overlap=True, **timing)
+
+
 def translate(app: Celery, fields: Mapping[str, Any], options: Options) -> Entry:
     """Translate an entry in the form of ``beat_schedule``. Raise `Untranslatable` if that would change its meaning."""
     with _refusing_invalid():
@@ -152,7 +162,7 @@ def translate(app: Celery, fields: Mapping[str, Any], options: Options) -> Entry
         # A duration counts from the tick, whereas the message is created when a worker is free.
         expires = call_options.pop("expires") if isinstance(call_options.get("expires"), Real) else None
         task = task_to_send(name, options).using(
-            queue_name=options.queue_name(route["queue"].name),
+            queue_name=options.queue_name(_queue_of(app, route)),
             priority=options.priority(route.get("priority")),
             timeout=route.get("time_limit"),
             expires=expires or None,
@@ -160,6 +170,30 @@ def translate(app: Celery, fields: Mapping[str, Any], options: Options) -> Entry
         )
         args, kwargs = json.loads(kombu_json.dumps([args, kwargs]))
         return Entry(task, args, kwargs, timing)
+
+
+def _queue_of(app: Celery, route: Mapping[str, Any]) -> str:
+    """
+    Return the queue to which ``delay()`` would send a task with this *route*. If there are several, return the first.
+
+    Source: ``send_task_message()`` in ``celery.app.amqp``. Calling it would send Celery's signals.
+    """
+    queue: Any = route.get("queue")
+    exchange, key = route.get("exchange"), route.get("routing_key")
+    if queue is None and exchange is None:
+        queue = app.amqp.default_queue
+    exchange_type = route.get("exchange_type") or getattr(queue and queue.exchange, "type", "direct")
+    if exchange_type == "direct" and not (exchange and key):
+        if queue is None:
+            raise Untranslatable("Its route has an exchange, but neither a queue nor a routing key.")
+        return queue.name
+    if exchange is None:
+        exchange = queue.exchange.name or app.amqp.default_exchange
+        key = key or queue.routing_key or app.conf.task_default_routing_key
+    with app.connection_for_write("pgqueue://") as connection:
+        if queue is not None:  # It may be missing from task_queues.
+            queue(connection.default_channel).declare()
+        return connection.default_channel.route(getattr(exchange, "name", exchange), key or "")[0]
 
 
 def translate_timing(app: Celery, when: Any) -> dict[str, Any]:
@@ -207,7 +241,7 @@ def _is_plain(when: Any, kind: type) -> bool:
 def _refusing_invalid() -> Iterator[None]:
     try:
         yield
-    except (InvalidTask, QueueNotFound, TypeError, ValueError) as error:
+    except (InvalidTask, NotImplementedError, QueueNotFound, TypeError, ValueError) as error:
         raise Untranslatable(str(error)) from error
     except KeyError as error:
         raise Untranslatable(f"It has no {error}.") from error

@@ -1,6 +1,6 @@
 """Copy the periodic tasks of django-celery-beat to native schedules, which can then be edited in the admin."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Any, Literal, NamedTuple
 
 from celery import Celery, schedules
@@ -30,8 +30,10 @@ def import_periodic_tasks(*, dry_run: bool) -> Iterator[Imported]:
     for row in model.objects.order_by("name"):
         if row.name in declared and not row.enabled:
             yield Imported(row.name, "skipped", beat.DISABLED_HINT)
-        elif row.name in declared or row.name == beat.CLEANUP:
-            yield Imported(row.name, "skipped", "Workers take it from beat_schedule.")
+        elif row.name in declared:
+            yield _report_declared(app, row.name, declared[row.name], options)
+        elif row.name == beat.CLEANUP:
+            yield Imported(row.name, "skipped", "With the current result settings, Celery needs no cleanup.")
         elif existing.filter(name=row.name).exists():
             yield Imported(row.name, "skipped", "A schedule with this name exists.")
         else:
@@ -43,6 +45,17 @@ def import_periodic_tasks(*, dry_run: bool) -> Iterator[Imported]:
             if not dry_run:
                 schedule.save(using=existing.db)
             yield Imported(row.name, "imported", f"{schedule.timing.words}{'' if row.enabled else ', disabled'}")
+
+
+def _report_declared(app: Celery, name: str, fields: Mapping[str, Any], options: Options) -> Imported:
+    try:
+        beat.check_entry(app, name, fields, options)
+    except beat.Untranslatable as error:
+        return Imported(name, "untranslatable", f"It is in beat_schedule, but workers can't run it. {error}")
+    if not options.schedules:
+        detail = "It is in beat_schedule, which workers ignore while broker_transport_options['schedules'] is False."
+        return Imported(name, "skipped", detail)
+    return Imported(name, "skipped", "Workers take it from beat_schedule.")
 
 
 def _translate(app: Celery, row: Any, options: Options) -> Schedule:

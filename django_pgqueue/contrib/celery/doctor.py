@@ -330,19 +330,19 @@ def _does_more_than_init(step: Any) -> bool:
 
 def _schedules(app: Celery, options: Options) -> Iterator[CheckMessage]:
     yield from scheduler(app)  # importing the tasks may have wrapped it
-    for name, fields in beat.entries_of(app).items():
+    entries = beat.entries_of(app)
+    for name, fields in entries.items():
         try:
-            beat.translate(app, fields, options)
-            if fields["task"] not in app.tasks:
-                raise beat.Untranslatable(f"No Celery task is registered as {fields['task']!r}.")
+            beat.check_entry(app, name, fields, options)
         except beat.Untranslatable as error:
             yield untranslatable(name, error)
     if apps.is_installed("django_celery_beat"):
         try:
-            for name in beat.disabled_entries(beat.entries_of(app)):
+            for name in beat.disabled_entries(entries):
                 text = f"The beat entry {name!r} is disabled in django-celery-beat."
                 yield Info(text, hint=beat.DISABLED_HINT, id=f"{PREFIX}.I005")
-            names = [each.name for each in import_periodic_tasks(dry_run=True) if each.outcome != "skipped"]
+            rows = import_periodic_tasks(dry_run=True)
+            names = [each.name for each in rows if each.outcome != "skipped" and each.name not in entries]
         except DatabaseError:  # `check --deploy` may run without a database
             return
         if names:

@@ -28,6 +28,7 @@ from celery.app.task import Context as RequestContext
 from celery.worker.request import Request
 from celery.worker.state import task_ready
 from django import db
+from django.core.exceptions import SynchronousOnlyOperation
 
 from django_pgqueue import Cancel, Context, Fail, Retry, Snooze, call_with_soft_timeout, sources
 from django_pgqueue.exceptions import Expire
@@ -84,6 +85,8 @@ class Attempt:
                 self._start(message, request)
         except (db.OperationalError, db.InterfaceError) as error:
             raise Retry(REDELIVERY_SECONDS, "the database failed before the Celery task started") from error
+        except SynchronousOnlyOperation as error:  # The worker now replaces this thread.
+            raise Retry(REDELIVERY_SECONDS, "an event loop kept the Celery task from starting") from error
         return self._execute(message, request, fields)
 
     # ---- before the task
@@ -133,17 +136,21 @@ class Attempt:
             try:
                 self.task.apply_async(*call, connection=connection, **options)
             except Exception as error:
-                if isinstance(error, db.Error | TypeError) or not sending_class(self.task):
+                if isinstance(error, db.Error | SynchronousOnlyOperation | TypeError) or not sending_class(self.task):
                     raise
                 # A base class refuses a duplicate in this way. Beat logs the error and skips the tick.
                 logger.warning("The apply_async() of %s refused job %s: %r", self.task.name, self.job_id, error)
                 raise Cancel(f"apply_async() refused the call: {error!r}") from error
         if not sent.held:
             return None
-        message = sent.held[0]
+        queue_name = self.context.task_result.task.queue_name
+        message, *copies = sorted(sent.held, key=lambda each: self.options.queue_name(each.queue) != queue_name)
         self._store(message, timeout=message.time_limit)
         if celery_id == new_id:  # no other job can have this key; a schedule that must not overlap has set its own
             self._own_row().filter(job_key=None).update(job_key=celery_id)
+        if beat.OPTIONS in self.context.metadata:  # An exchange may route a beat entry to several queues.
+            for copy in copies:
+                publishing.enqueue(copy, self.options, reporting.inherited(), at_once=True)
         if delay := _seconds_until(message.eta):
             raise Snooze(delay)
         return message

@@ -91,7 +91,7 @@ class Channel(virtual.Channel):
             self._execute_command(message)
         elif exchange != get_app().conf.event_exchange:  # events are optional, and nothing could receive them
             message["properties"]["delivery_info"] = {"exchange": exchange, "routing_key": routing_key}
-            for queue in self._route(exchange, routing_key):
+            for queue in self.route(exchange, routing_key):
                 publishing.publish(Message.from_published(queue, message), get_options())
 
     def basic_consume(self, queue: str, *args: Any, **kwargs: Any) -> None:
@@ -116,7 +116,8 @@ class Channel(virtual.Channel):
     def _delete(self, queue: str, *args: Any, **kwargs: Any) -> None:
         """Queues exist only as names in jobs."""
 
-    def _route(self, exchange: str, routing_key: str) -> list[str]:
+    def route(self, exchange: str, routing_key: str) -> list[str]:
+        """Return the names of the queues that get a message. Raise an error if there are none."""
         if not exchange:
             return [routing_key]
         for queue in get_app().amqp.queues.values():  # on a broker, workers would have declared these
