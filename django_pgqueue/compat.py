@@ -7,6 +7,7 @@ No other module of the package imports either one directly. This one also has sm
 import logging
 import re
 import sys
+import weakref
 from collections.abc import Callable, Iterator
 from importlib import import_module
 from importlib.util import find_spec
@@ -90,6 +91,21 @@ __all__ = [
 def has_sync_receivers(signal: Signal) -> bool:
     """Whether *signal* has synchronous receivers besides the framework's own."""
     return any(key[0] not in _OWN_RECEIVERS and not is_async for key, *_, is_async in signal.receivers)
+
+
+def unused_backport_receivers() -> Iterator[tuple[str, str]]:
+    """Yield the signal and the name of each receiver that is connected only to the backport, if that isn't in use."""
+    if (backport := sys.modules.get("django_tasks.signals")) is None:
+        return
+    for signal in ("task_enqueued", "task_started", "task_finished"):
+        called = {key[0] for key, *_ in getattr(_SIGNALS, signal).receivers}
+        # Early versions of the backport lack some signals.
+        for key, reference, *_ in getattr(getattr(backport, signal, None), "receivers", ()):
+            receiver = reference() if isinstance(reference, weakref.ref) else reference
+            named: Any = receiver if hasattr(receiver, "__qualname__") else type(receiver)
+            name = f"{named.__module__}.{named.__qualname__}"
+            if receiver is not None and key[0] not in called and not name.startswith("django_tasks."):
+                yield signal, name
 
 
 def only_for_failures(receiver: F) -> F:

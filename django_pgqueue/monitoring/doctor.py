@@ -16,6 +16,7 @@ from django.db import OperationalError, connections, models
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from django_pgqueue import registry
+from django_pgqueue.compat import unused_backport_receivers
 from django_pgqueue.core.backends import backends_in
 from django_pgqueue.core.conf import Reuse
 from django_pgqueue.core.formatting import format_duration
@@ -68,6 +69,7 @@ def examine(alias: str) -> list[Problem]:
             raise
         found.append(locked_tables(alias))
     found += examine_tasks(alias)
+    found += _backport_receivers()  # after the tasks have been imported
     found += _tagged_checks(alias)
     order = list(Severity)
     return sorted(found, key=lambda problem: order.index(problem.severity))
@@ -440,6 +442,13 @@ def _unused_slots(connection: Connection, alias: str) -> Iterator[Problem]:
                 "Unless the slots are intended as spare capacity, change the worker's --queue or --exclude-queue, or "
                 "move them to a worker that serves that queue.",
             )
+
+
+def _backport_receivers() -> Iterator[Problem]:
+    if names := ", ".join(f"{name} ({signal})" for signal, name in unused_backport_receivers()):
+        text = f"On Django 6.0 and later, this backend doesn't call receivers of django_tasks.signals: {names}."
+        remedy = "Import the signals from django.tasks.signals, and any exceptions from django.tasks.exceptions."
+        yield Problem("backport_receivers", Severity.WARNING, text, remedy)
 
 
 def _tagged_checks(alias: str) -> Iterator[Problem]:
