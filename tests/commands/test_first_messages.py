@@ -4,12 +4,13 @@ import json
 
 import pytest
 from django.core.management import CommandError, call_command
+from django.db import connection
 
 from django_pgqueue.compat import ImmediateBackend
-from django_pgqueue.models import Schedule
+from django_pgqueue.models import Job, Schedule
 from django_pgqueue.testing import run_jobs
 from tests.support.app.tasks import nothing
-from tests.support.projects import Project
+from tests.support.projects import Project, server_environment
 
 COMMANDS = ["runworker", "pgqueue_worker", "pgqueue_health", "pgqueue list"]
 DJANGOS_TASKS = {"default": {"BACKEND": f"{ImmediateBackend.__module__}.ImmediateBackend"}}
@@ -71,3 +72,21 @@ def test_help_lists_the_commands_own_flags_before_djangos(capsys, command):
     usage, _, options = capsys.readouterr().out.partition("options:")
     for text in (usage, options):
         assert text.index("--queue") < text.index("--version")
+
+
+@pytest.mark.system
+@pytest.mark.django_db(transaction=True)
+def test_a_project_on_sqlite_runs_jobs_in_a_separate_postgresql(tmp_path):
+    jobs = {"ENGINE": "django.db.backends.postgresql", "NAME": connection.settings_dict["NAME"]}
+    (tmp_path / "settings.py").write_text(
+        f"{ON_SQLITE}{OUR_TASKS}\nDATABASES['jobs'] = {jobs}\nTASKS['default']['OPTIONS'] = {{'DATABASE': 'jobs'}}\n"
+        "INSTALLED_APPS += ['shop']"
+    )
+    (tmp_path / "shop").mkdir()
+    (tmp_path / "shop/tasks.py").write_text("from django_pgqueue import task\n@task\ndef ping(): pass")
+    project = Project(tmp_path, {"DJANGO_SETTINGS_MODULE": "settings", **server_environment()})
+
+    project.run("python", "-m", "django", "pgqueue", "enqueue", "shop.tasks.ping")
+    project.run("python", "-m", "django", "runworker", "--burst")
+
+    assert Job.objects.get().status == "done"

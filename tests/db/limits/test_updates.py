@@ -2,6 +2,7 @@
 
 import json
 from dataclasses import replace
+from datetime import date
 
 import pytest
 from django.db import connection
@@ -14,6 +15,7 @@ from django_pgqueue.models import Job, LaneCall
 from tests.support.app.deployed_tasks import call_service
 from tests.support.app.model_tasks import paced_step
 from tests.support.app.models import Mark
+from tests.support.app.schedule_tasks import close_day
 from tests.support.drivers import update_limits
 from tests.support.helpers import claim_jobs, claim_one, enqueue, row, wait_until
 from tests.support.limits import ERROR, ONE, ORDER, RATE, TWO, add_start, admit, end, member, run_next
@@ -254,3 +256,14 @@ def test_only_newer_workers_of_the_same_backend_take_over_the_update():
         register_fake_worker(name, named=[name], backend=backend)
 
     assert [each["named"] for each in updates.newer_workers(connection, "default", "this")] == [["newer"]]
+
+
+def test_a_new_key_is_computed_from_the_typed_arguments_of_waiting_jobs():
+    earlier = replace(close_day, order_key=None)
+    waiting = int(earlier.enqueue(date(2026, 1, 1)).id)
+    new = int(close_day.enqueue(date(2026, 1, 2)).id)
+    assert row(waiting, "lane") != row(new, "lane")
+
+    update_limits("default", [waiting])
+
+    assert row(waiting, "lane") == row(new, "lane")

@@ -18,3 +18,8 @@ def keyed(value): ...
 
 @task
 def wait(length: timedelta, other: "NotImported" = None, either: UUID | str = ""): ...  # noqa: F821
+
+
+@task(order_key=lambda day: f"year {day.year}")
+def close_day(day):
+    pass
