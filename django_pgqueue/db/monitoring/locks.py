@@ -13,8 +13,7 @@ from django_pgqueue.db.base import Connection, fetch
 TASK_SESSION = "pgqueue task"  # the application_name prefix of the sessions that tasks use
 
 # A worker's 'pgqueue bell' session waits for the advisory locks of `db.notifications` while another worker holds them,
-# which is normal. The next release can rename it to 'pgqueue idle lock', once every release in a mixed fleet accepts
-# that name. No other worker session waits longer than half a second.
+# which is normal. No other worker session waits longer than half a second.
 WAITS_SQL = """
 WITH waiting AS MATERIALIZED (
     SELECT pid, min(waitstart) AS since

@@ -23,7 +23,6 @@ This file must keep its path: supervisors, including those of earlier releases, 
 
 import asyncio
 import ctypes
-import logging
 import threading
 from collections import defaultdict
 from collections.abc import Callable, Coroutine, Iterable, Sequence
@@ -47,8 +46,6 @@ from django_pgqueue.execution.query_cancel import cancel_statement, check_before
 from .frames import frames_of, stack_of
 from .stopping import main_thread
 from .stopping.with_locks import releasing_lock
-
-logger = logging.getLogger("django_pgqueue")
 
 MAX_SENDS = 2  # The first may be lost: the task can catch it, and Python ignores exceptions in destructors.
 REPEAT_SECONDS = 5.0  # The interval between interruptions of the same task, in which it can clean up.
