@@ -178,11 +178,11 @@ class Stage:
             connection.execute("CHECKPOINT")
 
     @contextmanager
-    def workers(self, *arguments: object) -> Iterator[Workers]:
-        """Run the system's workers, or the driver command *arguments* in their place."""
+    def workers(self, *arguments: object, copies: int = 1) -> Iterator[Workers]:
+        """Run *copies* of the system's workers, or the driver command *arguments* in their place."""
         driver = [*self.system.driver(), *map(str, arguments)]
         commands = [driver] if arguments else self.system.worker_commands(self.variant)
-        with running(commands, self.environment(self.records), self.folder / "worker.log") as workers:
+        with running(commands * copies, self.environment(self.records), self.folder / "worker.log") as workers:
             yield workers
 
     def wait_for(
@@ -225,7 +225,7 @@ class Stage:
 
     def check(self, jobs: int, failing: int = 0) -> None:
         """Raise `BenchmarkError` unless each of the *jobs* jobs ran exactly once and was recorded as finished."""
-        numbers = [number for number, _ in self.records.read()]
+        numbers = [number for number, _ in self.records.read() if number >= 0]
         if lost := set(range(jobs)).difference(numbers):
             raise BenchmarkError(f"{len(lost)} of {jobs} jobs were lost.")
         if len(numbers) > jobs:

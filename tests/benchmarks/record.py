@@ -3,6 +3,7 @@ Record job executions: each appends its job number and a timestamp to a per-proc
 
 This costs every system the same few microseconds. Runs are validated against the record: a missing number is a lost
 job, and a repeated number is a duplicate. Paced producers record their commits the same way, in another directory.
+A task that records its end too does so under a negative number.
 Timestamps use the monotonic clock, which all processes share.
 
 The workers of other systems import this module, so it uses only the standard library.
@@ -62,6 +63,14 @@ class Records:
     def timestamps(self) -> dict[int, int]:
         """Map each number to its timestamp. Numbers must be unique."""
         return dict(self.read())
+
+    def pids(self) -> dict[int, int]:
+        """Map each number to the process that recorded it."""
+        return {
+            number: int(path.name)
+            for path in self.folder.iterdir()
+            for number, _ in RECORD.iter_unpack(path.read_bytes())
+        }
 
     def first_of_each(self) -> list[int]:
         """Return the timestamp of each process's first record."""

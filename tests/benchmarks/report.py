@@ -30,6 +30,9 @@ COLUMNS = {
     "p50_ms": "p50, ms",
     "p95_ms": "p95, ms",
     "p99_ms": "p99, ms",
+    "late_percent": "over 150 ms beside a free slot, %",
+    "server_ms_per_job": "server's CPU, ms/job",
+    "disk_bytes_per_job": "disk, bytes/job",
     "per_s": "jobs/s",
     "client_us_per_job": "client's CPU, µs/job",
     "backlog_p50": "backlog p50",
@@ -188,6 +191,13 @@ GOALS = (
     Goal("dependencies", ("many", "over_least"), None, "≤", 1.5),
     Goal("messages", ("plain", "over_kombu"), None, "≥", 0.5),
     Goal("mixed", ("mixed", "p95_ms"), (OURS, "own-queue", "p95_ms"), "≤", 1.5),
+    *(Goal("mixed", (f"{load}-default", "late_percent"), None, "≤", 1) for load in ("short", "long")),
+    *(
+        Goal("mixed", (f"{load}-default", "p99_ms"), (peer, f"{load}-{age}", "p99_ms"), "≤", 1)
+        for load in ("short", "long")
+        for peer in (CELERY, "procrastinate")
+        for age in ("default", "kept")
+    ),
 )
 
 

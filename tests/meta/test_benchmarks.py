@@ -10,7 +10,7 @@ from django.db import connection
 from psycopg.conninfo import make_conninfo
 
 from tests.benchmarks import __main__ as benchmarks
-from tests.benchmarks import io, waiting
+from tests.benchmarks import io, mixed, waiting
 from tests.benchmarks.systems import PEERS, System, Variant
 from tests.support.workers import ROOT
 
@@ -87,6 +87,22 @@ def test_paused_postpones_and_resumes_every_job(server, tmp_path):
     result = run_once(server, tmp_path, "paused", "limited")
 
     assert min(result["jobs_per_s"], result["wal_bytes_per_job"], result["resumed_per_s"]) > 0
+
+
+@pytest.mark.slow
+@pytest.mark.extended
+def test_mixed_runs_short_jobs_beside_long_ones(server, tmp_path):
+    result = run_once(server, tmp_path, "mixed", "long-default")
+
+    assert {"p50_ms", "p99_ms", "late_percent", "logins_per_job"} <= result.keys()
+
+
+def test_a_wait_counts_as_late_only_while_a_slot_is_free():
+    """The job waits from 5 to 50 ms, and all eight slots are taken from 10 to 30."""
+    milliseconds = {**dict.fromkeys(range(8), 10), ~0: 30, 8: 50}
+    times = {number: at * 10**6 for number, at in milliseconds.items()}
+
+    assert mixed.ms_beside_a_free_slot(5 * 10**6, times[8], times) == 25
 
 
 def run_once(server, tmp_path, benchmark, variant):

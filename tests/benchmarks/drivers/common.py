@@ -6,6 +6,7 @@ Code shared by the Python drivers, which accept these commands:
     request COUNT                   like single, each in a Django request
     bulk COUNT                      enqueue as fast as the system can
     paced COUNT PER_SECOND FIRST    like single, at a steady rate, numbered from FIRST; record each commit
+    timed FIRST SECONDS...          like paced, with one job at each of these times (synchronous systems only)
     worker                          run jobs until SIGTERM
 
 A driver prints one line of JSON with the wall-clock and CPU seconds that enqueueing took.
@@ -16,7 +17,7 @@ import json
 import os
 import resource
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from typing import Any
 
 from ..record import record
@@ -65,15 +66,21 @@ def enqueue(arguments: list[str], single: Callable[[int], Any], bulk: Callable[[
             bulk(range(int(count)))
             timer.print_result()
         case ["paced", count, per_second, first]:
-            timer = Timer()
-            began = time.monotonic()
-            for index in range(int(count)):
-                time.sleep(max(began + index / float(per_second) - time.monotonic(), 0))
-                single(int(first) + index)
-                record(int(first) + index)
-            timer.print_result()
+            _enqueue_at((index / float(per_second) for index in range(int(count))), int(first), single)
+        case ["timed", first, *times]:
+            _enqueue_at(map(float, times), int(first), single)
         case _:
             raise SystemExit(f"Unknown command: {arguments}")
+
+
+def _enqueue_at(times: Iterable[float], first: int, single: Callable[[int], Any]) -> None:
+    timer = Timer()
+    began = time.monotonic()
+    for number, seconds in enumerate(times, first):
+        time.sleep(max(began + seconds - time.monotonic(), 0))
+        single(number)
+        record(number)
+    timer.print_result()
 
 
 async def enqueue_async(

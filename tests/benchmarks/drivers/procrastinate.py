@@ -32,9 +32,13 @@ def make_app(connector: procrastinate.BaseConnector) -> procrastinate.App:
 
         django.setup()
 
+        from procrastinate.contrib.django.db_cleanup import DjangoApp
+
         from ..project import work
 
-        function = work.read_and_save_async if SHAPE == "orm-async" else work.read_and_save
+        app = DjangoApp(connector=connector)  # As in a Django project, where it obeys CONN_MAX_AGE.
+        by_shape = {"orm": work.read_and_save, "orm-async": work.read_and_save_async, "orm-sleep": work.read_and_sleep}
+        function = by_shape[SHAPE]
     app.task(name="job", queue="default")(function)
     return app
 

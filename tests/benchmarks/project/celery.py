@@ -29,6 +29,11 @@ def read_and_save(number):
 
 
 @app.task
+def read_and_sleep(number):
+    work.read_and_sleep(number)
+
+
+@app.task
 def read_wait_save(number):
     with work.recorded_at_end(number):
         counter = work.read_and_release(number)
@@ -41,4 +46,10 @@ def use_libraries(number):
     work.use_libraries(number)
 
 
-BY_SHAPE = {"plain": noop, "orm": read_and_save, "io": read_wait_save, "libraries": use_libraries}
+BY_SHAPE = {
+    "plain": noop,
+    "orm": read_and_save,
+    "orm-sleep": read_and_sleep,
+    "io": read_wait_save,
+    "libraries": use_libraries,
+}

@@ -48,6 +48,11 @@ def sleep(number):
 
 
 @task()
+def read_and_sleep(number):
+    work.read_and_sleep(number)
+
+
+@task()
 def wait(number):
     record(number)
     work.hold()
@@ -78,6 +83,7 @@ BY_SHAPE = {
     "async": noop_async,
     "result": noop_with_result,
     "pattern": sleep,
+    "orm-sleep": read_and_sleep,
     "held": wait,
     "orm": read_and_save,
     "orm-async": read_and_save_async,

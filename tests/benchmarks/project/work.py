@@ -18,6 +18,7 @@ from .models import Counter
 
 ROWS = 1_000
 WAIT_SECONDS = 1
+SLEEP_SECONDS = 0.02
 
 
 def install() -> None:
@@ -30,6 +31,15 @@ def read_and_save(number: int) -> None:
     counter = Counter.objects.get(pk=number % ROWS + 1)
     counter.count += 1
     counter.save(update_fields=["count"])
+
+
+def read_and_sleep(number: int) -> None:
+    """Sleep briefly, or for as long as the benchmark holds this job. Record its end as ``~number``."""
+    record(number)
+    Counter.objects.get(pk=number % ROWS + 1)
+    time.sleep(SLEEP_SECONDS)
+    hold(f"hold-{number}")
+    record(~number)
 
 
 async def read_and_save_async(number: int) -> None:
@@ -107,9 +117,9 @@ def save_and_release(counter: Counter) -> None:
         counter.save(update_fields=["count"])
 
 
-def hold() -> None:
-    """Wait until the benchmark removes the file "hold"."""
-    path = Path(os.environ["BENCH_RECORDS"]).parent / "hold"
+def hold(name: str = "hold") -> None:
+    """Wait until the benchmark removes the file *name*."""
+    path = Path(os.environ["BENCH_RECORDS"]).parent / name
     while path.exists():
         time.sleep(0.2)
 
