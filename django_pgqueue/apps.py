@@ -1,3 +1,4 @@
+import sys
 from collections.abc import Callable
 from importlib import import_module
 from typing import Any
@@ -7,7 +8,6 @@ from django.db.models.signals import post_migrate
 from django.utils.translation import gettext_lazy as _
 
 from .execution import startup
-from .management.reloader import survive_setup_errors
 from .query_caches import exclude_from_cachalot
 
 # Settings, templates and projects refer to these modules, which might first be imported long after startup. By then,
@@ -30,7 +30,10 @@ class PgQueueConfig(AppConfig):
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        survive_setup_errors()  # for runworker --reload, before any app's models are imported
+        if "--reload" in sys.argv:
+            from .management.reloader import survive_setup_errors
+
+            survive_setup_errors()  # before any app's models are imported
 
     def ready(self) -> None:
         from . import checks  # noqa: F401 (registers them)

@@ -188,12 +188,12 @@ def stop_with_reloader() -> None:
 
 def survive_setup_errors() -> None:
     """
-    If this process is ``runworker --reload`` and an app fails to load, wait for a code change and start again.
+    For ``--reload``: if this process is ``runworker`` and an app fails to load, wait for a code change and start again.
 
     Django calls ``setup()`` before it looks for the command, and tolerates its errors only for ``runserver``. So this
     has to be called while the apps are loading.
     """
-    if sys.argv[1:2] not in (["runworker"], ["pgqueue_worker"]) or "--reload" not in sys.argv or is_reloaded_worker():
+    if sys.argv[1:2] not in (["runworker"], ["pgqueue_worker"]) or is_reloaded_worker():
         return
     print_exception = sys.excepthook
 
