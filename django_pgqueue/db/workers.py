@@ -36,6 +36,11 @@ WITH stale AS (
      WHERE (seen_at < clock_timestamp() - make_interval(secs => 86400 + COALESCE(run_interval, 0))
             OR %(replaces_runs)s AND stopped_at IS NOT NULL AND (backend, serves) = (%(backend)s, %(serves)s::jsonb))
        AND name <> %(name)s
+       -- If this worker seems that old too, the clock has jumped, and the others have yet to report again.
+       AND NOT EXISTS (
+               SELECT FROM django_pgqueue_worker
+                WHERE name = %(name)s AND seen_at < clock_timestamp() - interval '23 hours'
+           )
 )
 INSERT INTO django_pgqueue_worker (
     name, hostname, process_id, backend, queues, serves, concurrency, max_connections, drained_at, is_claiming,

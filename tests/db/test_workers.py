@@ -51,6 +51,18 @@ def test_a_heartbeat_deletes_dead_workers_and_on_request_the_earlier_runs(replac
     assert [name for name, row in rows.items() if not row.exists()] == ["dead", *["run"] * replaces_runs]
 
 
+def test_the_first_heartbeat_after_the_clock_has_jumped_by_days_deletes_no_worker():
+    rows = {name: report(name) for name in ("own", "live", "dead")}
+    Worker.objects.update(seen_at=ago(72 * HOUR))
+
+    report("own")
+    assert Worker.objects.count() == 3
+
+    report("live")
+    report("own")
+    assert [name for name, row in rows.items() if not row.exists()] == ["dead"]
+
+
 @pytest.mark.django_db(transaction=True)
 def test_a_report_of_refused_jobs_keeps_the_earlier_ones_that_are_still_true():
     kept, repaired, repeated, _ = enqueue_jobs(4)
