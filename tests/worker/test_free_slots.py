@@ -8,12 +8,13 @@ from django.utils import timezone
 
 from django_pgqueue.models import Job, Worker
 from django_pgqueue.worker import threads
+from django_pgqueue.worker.child import loop
 from django_pgqueue.worker.child.in_flight import STALE_SECONDS
 from django_pgqueue.worker.ipc.protocol import IDLE, MORE_JOBS
 from django_pgqueue.worker.supervisor.children import Children
 from tests.support.app.tasks import add
 from tests.support.app.worker_tasks import async_mark_and_sleep, leave_mark, mark_and_wait_for
-from tests.support.helpers import enqueue, enqueue_jobs, row, wait_until
+from tests.support.helpers import PATIENCE_SECONDS, enqueue, enqueue_jobs, row, wait_until
 from tests.support.stand_ins import FakeChild
 from tests.support.workers import barrier, listener, wait_for_mark, wait_for_status
 
@@ -111,6 +112,23 @@ class TestChild:
         driver.run_once()
 
         assert row(waiting, "status", "attempts") == ("pending", 0)
+
+    @pytest.mark.parametrize("is_same_child", [True, False])
+    def test_released_jobs_stay_ahead_of_those_that_arrived_meanwhile(
+        self, driver, make_driver, monkeypatch, is_same_child
+    ):
+        monkeypatch.setattr(loop, "BACKDATE_SECONDS", PATIENCE_SECONDS)  # The database's clock doesn't stand still.
+        ids = self.claim_new(driver, 200)
+        running = begin_tasks(driver, 4)
+        enqueue()
+        driver.clock.now += 2 * STALE_SECONDS
+        driver.run_once()
+
+        driver.end_task(running[0])
+        child = driver if is_same_child else make_driver(concurrency=1)
+        child.wake()
+
+        assert child.run_until(lambda: child.ids_in_flight - set(ids[:4])) == {ids[4]}
 
     @pytest.mark.parametrize(
         ("seconds", "has_backlog", "status"),

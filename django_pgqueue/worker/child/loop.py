@@ -33,6 +33,9 @@ from .transaction import LoopTransaction, TransactionResult
 
 # While the slots have enough work, an outcome waits this long for others. A small batch costs as much as a large one.
 BATCH_WAIT_SECONDS = 0.02
+# A prefetched job that is released stays ahead of those that were enqueued this recently. Other children find it as
+# they find a late commit, so this must be less than the shortest lookback of a scan.
+BACKDATE_SECONDS = 0.5
 RECHECK_SECONDS = 0.1  # while something prevents claiming
 MAX_SLEEP_SECONDS = 10.0  # the supervisor must see that the loop is running
 
@@ -165,17 +168,17 @@ class ControlLoop:
             self._release_prefetched()
 
     def _release_prefetched(self) -> None:
-        if self.release_unstarted():
+        if jobs := [job.row for job in self.jobs.withdraw_unstarted()]:
+            self._release(jobs, delay_seconds=-BACKDATE_SECONDS)
+            self.claimer.released(jobs)
             self.prefetch.stalled()
 
-    def release_unstarted(self) -> bool:
-        """Release the jobs that no slot has started. Return whether there were any."""
-        jobs = self.jobs.withdraw_unstarted()
-        self._release([job.row for job in jobs])
-        return bool(jobs)
+    def release_unstarted(self) -> None:
+        """Release the jobs that no slot has started."""
+        self._release([job.row for job in self.jobs.withdraw_unstarted()])
 
-    def _release(self, jobs: Sequence[ClaimedJob]) -> None:
-        self.outcomes.add(Released(job.claim) for job in jobs)
+    def _release(self, jobs: Sequence[ClaimedJob], delay_seconds: float = 0.0) -> None:
+        self.outcomes.add(Released(job.claim, delay_seconds) for job in jobs)
         if any(job.lane is not None for job in jobs):
             self.claimer.admission_checker.wake()
 

@@ -18,6 +18,7 @@ from django_pgqueue.core.outcomes import ClaimedJob
 from django_pgqueue.db.claim import claim, claim_isolating_errors
 from django_pgqueue.db.controls.paused_queues import QueuePause
 from django_pgqueue.db.limits.admission import Admitted
+from django_pgqueue.db.scan import QueueRange
 from django_pgqueue.worker.config import WorkerConfig
 from django_pgqueue.worker.quarantine import Quarantine
 
@@ -127,6 +128,12 @@ class Claimer:
                 self._cursors.rewind(job.queue_range)
                 if job.is_express:
                     self._express.expect()
+
+    def released(self, jobs: Sequence[ClaimedJob]) -> None:
+        """Make the next claim start with the released *jobs*, which may be before the cursors."""
+        for job in jobs:
+            if job.queue_name not in self._paused:
+                self._cursors.rewind(QueueRange(job.queue_name, job.priority, job.available_at, job.id, due_in=0.0))
 
     def delay(self, until: float) -> None:
         """Do nothing before *until*."""
