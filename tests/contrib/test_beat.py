@@ -371,3 +371,10 @@ def test_a_route_that_fails_for_a_call_is_refused_with_its_reason(route_entry, c
     assert reason in caplog.text
     with pytest.raises(Exception, match=r"queue"):
         tasks.show.delay()
+
+
+def test_a_tick_for_several_queues_waits_in_the_one_that_it_names(route_entry):
+    """The others may have no worker."""
+    tick(route_entry({"queue": "urgent", "routing_key": "feed.urgent"}))
+
+    assert Job.objects.get().queue_name == "urgent"

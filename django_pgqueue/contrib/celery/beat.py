@@ -174,7 +174,7 @@ def translate(app: Celery, fields: Mapping[str, Any], options: Options) -> Entry
 
 def _queue_of(app: Celery, route: Mapping[str, Any]) -> str:
     """
-    Return the queue to which ``delay()`` would send a task with this *route*. If there are several, return the first.
+    Return the queue to which ``delay()`` would send a task with this *route*. Of several, prefer the one it names.
 
     Source: ``send_task_message()`` in ``celery.app.amqp``. Calling it would send Celery's signals.
     """
@@ -193,7 +193,8 @@ def _queue_of(app: Celery, route: Mapping[str, Any]) -> str:
     with app.connection_for_write("pgqueue://") as connection:
         if queue is not None:  # It may be missing from task_queues.
             queue(connection.default_channel).declare()
-        return connection.default_channel.route(getattr(exchange, "name", exchange), key or "")[0]
+        names = connection.default_channel.route(getattr(exchange, "name", exchange), key or "")
+    return queue.name if queue is not None and queue.name in names else names[0]
 
 
 def translate_timing(app: Celery, when: Any) -> dict[str, Any]:
