@@ -4,17 +4,14 @@ The ``errors`` and ``worker_ids`` of a running job that has more attempts than i
 They are lists, as Django documents. Their length and their latest items cost nothing; anything else reads the rest.
 """
 
-import asyncio
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
-from django.db import connections
-
 from django_pgqueue.core.outcomes import ClaimedJob
 from django_pgqueue.db.claim import EarlierAttempt, earlier_attempts
 
-from .connections.committing import committing, is_in_test
+from .connections.committing import committing, must_query_in_another_thread
 
 _NEED_ALL_ITEMS = (
     "__add__ __contains__ __delitem__ __eq__ __ge__ __gt__ __imul__ __iter__ __le__ __lt__ __mul__ __ne__ __repr__ "
@@ -73,15 +70,8 @@ def read_all(database: str, job: ClaimedJob) -> list[EarlierAttempt]:
         with committing(database, reconnect=reconnect) as connection:
             return earlier_attempts(connection, [job]).get(job.id, [])
 
-    if not _is_in_event_loop() or any(map(is_in_test, connections.all(initialized_only=True))):
+    if not must_query_in_another_thread():
         return read(False)
     # Django refuses queries in this thread, and a list can't be awaited.
     with ThreadPoolExecutor(1, "pgqueue-attempts") as thread:
         return thread.submit(read, True).result()
-
-
-def _is_in_event_loop() -> bool:
-    try:
-        return asyncio.get_running_loop().is_running()
-    except RuntimeError:
-        return False

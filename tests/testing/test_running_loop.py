@@ -1,7 +1,10 @@
 """After one test with pytest-playwright, an event loop counts as running in the thread of all later tests."""
 
 import pytest
+from asgiref.sync import async_to_sync
+from django.db import connections
 
+from django_pgqueue.execution.connections.committing import must_query_in_another_thread
 from tests.support.projects import Project, new_database, write_celery_site
 
 SUITE = """
@@ -52,3 +55,16 @@ def test_later_tests_stay_isolated(tmp_path):
         output = project.run("python", "-m", "django", "test", "--noinput", "shop")
 
     assert "Ran 3 tests" in output
+
+
+@pytest.mark.django_db
+@pytest.mark.parametrize("allows_queries", ["", "1"])
+def test_a_loop_that_shares_the_tests_connection_queries_only_if_django_allows_it(monkeypatch, allows_queries):
+    monkeypatch.setenv("DJANGO_ALLOW_ASYNC_UNSAFE", allows_queries)
+    shared = connections["default"]
+
+    async def ask():
+        connections["default"] = shared
+        return must_query_in_another_thread()
+
+    assert async_to_sync(ask)() == (not allows_queries)

@@ -1,5 +1,7 @@
 """Commit a short transaction from inside a task, whether or not the task has a transaction of its own open."""
 
+import asyncio
+import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
@@ -108,6 +110,19 @@ def _second_connection(connection: BaseDatabaseWrapper) -> BaseDatabaseWrapper:
 def is_in_test(connection: BaseDatabaseWrapper) -> bool:
     """Whether *connection* is in the transaction of a ``TestCase``."""
     return hasattr(connection, IN_TEST) or any(map(is_from_test_case, connection.atomic_blocks))
+
+
+def must_query_in_another_thread() -> bool:
+    """
+    Whether an event loop is running in this thread.
+
+    The exception is a test that is allowed to query here anyway, as with pytest-playwright. Another thread would be
+    outside its transaction.
+    """
+    if asyncio._get_running_loop() is None:
+        return False
+    is_allowed = os.environ.get("DJANGO_ALLOW_ASYNC_UNSAFE")
+    return not (is_allowed and any(map(is_in_test, connections.all(initialized_only=True))))
 
 
 def is_from_test_case(block: transaction.Atomic) -> bool:
