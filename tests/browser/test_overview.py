@@ -186,7 +186,7 @@ def test_slowest_and_most_failing_task_are_found_from_the_job_list(visit, screen
     page.get_by_role("link", name="Tasks", exact=True).click()
     page.get_by_role("link", name="p95 run").click()
     expect(first_row).to_contain_text("export_orders")
-    screenshot(page, "tasks", 720)
+    screenshot(page, "tasks", 704)
     page.get_by_role("link", name="Failure rate").click()
     expect(first_row).to_contain_text("sync_stock")
     page.get_by_role("row", name="send_receipt").get_by_role("link", name="Dead letters").click()
