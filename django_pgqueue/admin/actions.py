@@ -79,9 +79,10 @@ from .action_labels import (
     UNHOLD,
     ActionLabels,
 )
+from .action_names import list_actions
 from .changelist import JobChangeList, count_in
 from .history import log_many, operator_name
-from .readonly import ReadOnlyAdmin, list_actions
+from .readonly import ReadOnlyAdmin
 from .rendering import job_detail
 from .rendering.display import datetime_html, seconds_between
 from .transactions import View

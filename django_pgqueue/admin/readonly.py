@@ -11,7 +11,6 @@ from django.db import DatabaseError, ProgrammingError, connections, models
 from django.http import HttpRequest, HttpResponse
 from django.template.response import TemplateResponse
 from django.urls import URLPattern, path, reverse
-from django.utils.inspect import func_supports_parameter
 from django.utils.text import capfirst
 from django.utils.translation import gettext
 
@@ -44,14 +43,6 @@ def missing_migrations_message(alias: str, error: ProgrammingError) -> str:
         return ""
     text = gettext("This page needs migrations of django_pgqueue that are not applied: %(names)s. Run “%(command)s”.")
     return text % {"names": ", ".join(names), "command": migrate_command(alias)} if names else ""
-
-
-def list_actions(model_admin: admin.ModelAdmin, request: HttpRequest) -> set[str]:
-    """Return the names of the actions that the list of *model_admin* accepts from this user."""
-    # Django 6.1 added this parameter, which a subclass may lack or require.
-    if hasattr(admin, "ActionLocation") and func_supports_parameter(model_admin.get_actions, "action_location"):
-        return set(model_admin.get_actions(request, action_location=admin.ActionLocation.CHANGE_LIST))
-    return set(model_admin.get_actions(request))
 
 
 class ReadOnlyAdmin(admin.ModelAdmin):

@@ -13,10 +13,12 @@ from django.urls import reverse
 from django.utils.translation import gettext, ngettext
 from django.utils.translation import gettext_lazy as _
 
+from django_pgqueue.core.queue_lists import describe_queues
 from django_pgqueue.models import Job, Worker
-from django_pgqueue.models.workers import WorkerQuerySet, describe_queues
+from django_pgqueue.models.workers import WorkerQuerySet
 
-from .readonly import ReadOnlyAdmin, list_actions
+from .action_names import list_actions
+from .readonly import ReadOnlyAdmin
 from .rendering import worker_state
 from .rendering.display import relative_time
 from .rendering.identifiers import replace_columns

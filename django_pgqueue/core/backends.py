@@ -58,11 +58,6 @@ def our_backends() -> list[ConfiguredBackend]:
     return [backend for backend in loadable_backends() if isinstance(backend, ConfiguredBackend)]
 
 
-def declared_queues(alias: str | None) -> set[str]:
-    """Return the QUEUES of the backend *alias*, or none if this project has no such backend."""
-    return {name for backend in our_backends() if backend.alias == alias for name in backend.queues}
-
-
 def backends_in(database: str) -> list[ConfiguredBackend]:
     """Return the backends whose jobs are in *database*. Their options may be invalid."""
     return [backend for backend in our_backends() if backend.uses_database(database)]

@@ -1,6 +1,5 @@
 """Which queues a worker serves, and which worker owns a claim."""
 
-from collections.abc import Collection
 from dataclasses import dataclass
 
 
@@ -29,21 +28,9 @@ class Queues:
         """Rebuild an instance from the result of ``asdict()``, which may have been serialized as JSON."""
         return cls(tuple(values["named"]), tuple(values["excluded"]))
 
-    def for_display(self, declared: Collection[str]) -> "Queues":
-        """Omit each name such as "a,b" that `parse_queue_names` keeps beside its parts if no queue is *declared*."""
-        return self if declared else Queues(_without_lists(self.named), _without_lists(self.excluded))
-
     def __str__(self) -> str:
         names = ", ".join(self.named) or "*"
         return f"{names} except {', '.join(self.excluded)}" if self.excluded else names
-
-
-def _without_lists(names: tuple[str, ...]) -> tuple[str, ...]:
-    def is_list(name: str) -> bool:
-        parts = {part.strip() for part in name.split(",")} - {""}
-        return "," in name and bool(parts) and parts.issubset(names)
-
-    return tuple(name for name in names if not is_list(name))
 
 
 def worker_name_from_owner(owner: str) -> str:

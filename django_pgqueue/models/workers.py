@@ -10,9 +10,7 @@ from django.utils import timezone
 from django.utils.translation import gettext_lazy as _
 
 from django_pgqueue.compat import alters_data
-from django_pgqueue.core.backends import declared_queues
 from django_pgqueue.core.jsonb import JsonbEncoder
-from django_pgqueue.core.queues import Queues
 from django_pgqueue.db.base import is_lock_conflict, sqlstate_of
 from django_pgqueue.db.batches import bounded_waits
 from django_pgqueue.db.workers import CLOCK_TOLERANCE_SECONDS, MAX_WAIT_SECONDS, SILENT_AFTER_SECONDS
@@ -226,10 +224,3 @@ class Worker(models.Model):
             raise Worker.DoesNotExist(f"Worker {self.name} has exited.")
         self.drained_at, self.is_claiming = row
         return bool(result)
-
-
-def describe_queues(worker: Worker) -> str:
-    """Return the queues of *worker* for people to read. Programs read the stored text, so it stays complete."""
-    if worker.serves is None or "," not in worker.queues:
-        return worker.queues
-    return str(Queues.of(worker.serves).for_display(declared_queues(worker.backend)))

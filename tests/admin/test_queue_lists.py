@@ -6,6 +6,7 @@ import pytest
 from django.core.management import call_command
 
 from django_pgqueue.core.parsing import parse_queue_names
+from django_pgqueue.core.queue_lists import shown_queues
 from django_pgqueue.core.queues import Queues
 from django_pgqueue.models import Worker
 from tests.support.admin_pages import OVERVIEW, text_of
@@ -21,11 +22,12 @@ from tests.support.monitoring import make_worker
         (["a", "b", "a,b"], ["a", "b", "a,b"], "a, b, a,b"),
     ],
 )
-def test_a_list_is_shown_as_its_parts(values, declared, shown):
+def test_a_list_is_shown_as_its_parts(settings, values, declared, shown):
+    settings.TASKS = {"default": settings.TASKS["default"] | {"QUEUES": declared}}
     names = tuple(parse_queue_names(values, declared))
 
-    assert str(Queues(named=names).for_display(declared)) == shown
-    assert str(Queues(excluded=names).for_display(declared)) == f"* except {shown}"
+    assert str(shown_queues(Queues(named=names), "default")) == shown
+    assert str(shown_queues(Queues(excluded=names), "default")) == f"* except {shown}"
 
 
 @pytest.mark.system

@@ -6,7 +6,7 @@ import pytest
 from django.db import connection
 from django.utils import timezone
 
-from django_pgqueue.core.counters import TaskCounters
+from django_pgqueue.core.counters import MinuteCounters, TaskCounters
 from django_pgqueue.db.monitoring import statistics
 from django_pgqueue.models import Figures, Job, Worker
 from django_pgqueue.monitoring import doctor
@@ -118,11 +118,14 @@ def test_a_released_worker_merges_current_counters_without_losing_attempts_or_pr
     counts = counters.of("default", "parcels.tasks.weigh")
     counts.done, counts.expired = 1, 1
     counts.ran.observe(3.1)
+    minutes = MinuteCounters()
+    for seconds_ago in (660, 600):
+        minutes.add(counters, statistics.clock(connection) - seconds_ago)
     for _ in range(2):
-        statistics.append(connection, counters)
+        statistics.append(connection, minutes)
     here("UPDATE django_pgqueue_figures SET at = now() - interval '10 min'")
 
     site.python("-c", FOLD, DATABASE_NAME=connection.settings_dict["NAME"])
 
     [task] = Job.objects.stats().tasks
-    assert (Figures.objects.count(), task.done, task.ran.quantile(0.95)) == (1, 2, 3.5)
+    assert (Figures.objects.count(), task.done, task.ran.quantile(0.95)) == (1, 4, 3.5)

@@ -24,23 +24,19 @@ from django.utils.translation import gettext
 
 from django_pgqueue.admin import navigation, paused_queues
 from django_pgqueue.admin.action_labels import REQUEUE
+from django_pgqueue.admin.action_names import list_actions
 from django_pgqueue.admin.actions import JobActionsAdmin
-from django_pgqueue.admin.readonly import (
-    ReadOnlyAdmin,
-    list_actions,
-    missing_migrations_message,
-    unsupported_database_message,
-)
+from django_pgqueue.admin.readonly import ReadOnlyAdmin, missing_migrations_message, unsupported_database_message
 from django_pgqueue.admin.rendering import worker_state
 from django_pgqueue.admin.rendering.display import copyable
 from django_pgqueue.core.formatting import format_count, format_duration
+from django_pgqueue.core.queue_lists import describe_queues
 from django_pgqueue.core.queues import Queues
 from django_pgqueue.core.states import Status
 from django_pgqueue.db.base import is_lock_conflict
 from django_pgqueue.models import Job, Pause, Worker
 from django_pgqueue.models.databases import jobs_database
 from django_pgqueue.models.stats import QueueStats, Stats, TimeStats
-from django_pgqueue.models.workers import describe_queues
 from django_pgqueue.monitoring.recent import last_hour
 from django_pgqueue.problems.detection import detect_problems, read_transaction
 from django_pgqueue.problems.problem import Link, Problem, Remedy, Severity
@@ -244,7 +240,8 @@ class Overview:
                 failed=format_count(queue.failed),
                 pauses=pauses,
                 paused_by=" ".join(map(paused_queues.describe, pauses)),
-                paused_until=paused_queues.describe_end(pauses),
+                # A running process of 0.11.0 imports this module late, and lacks that function.
+                paused_until=paused_queues.describe_end(pauses) if hasattr(paused_queues, "describe_end") else "",
                 is_between_runs=any(queues.serves(queue.queue_name) for queues in self.stats.periodic),
             )
 

@@ -19,6 +19,7 @@ from django_pgqueue.backend import PgQueueBackend
 from django_pgqueue.compat import is_running_tests
 from django_pgqueue.core.backoff import constant_seconds
 from django_pgqueue.core.parsing import MEGABYTE, parse_choice, parse_duration, parse_integer, parse_size
+from django_pgqueue.core.queue_lists import shown_queues
 from django_pgqueue.core.queues import Queues
 from django_pgqueue.db.client.connection import disable_django_pools
 from django_pgqueue.db.scan import waiting_queues
@@ -299,7 +300,7 @@ def _warn_about_memory_limit(megabytes: int | None) -> None:
 
 def _warn_about_patterns(config: WorkerConfig) -> None:
     declared = get_backend(config.backend).queues
-    queues = config.queues.for_display(declared)
+    queues = shown_queues(config.queues, config.backend)
     for flag, names in (("--queue", queues.named), ("--exclude-queue", queues.excluded)):
         for name in names:
             if name not in declared and (hint := pattern_hint(name)):

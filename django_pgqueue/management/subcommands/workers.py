@@ -6,9 +6,9 @@ from django.core.management.base import CommandError
 from django.db.models import Q, QuerySet
 
 from django_pgqueue.core.parsing import did_you_mean
+from django_pgqueue.core.queue_lists import describe_queues
 from django_pgqueue.core.states import Status
 from django_pgqueue.models import Worker
-from django_pgqueue.models.workers import describe_queues
 
 from ..arguments import as_list
 from .base import Invocation, add_subcommand, table

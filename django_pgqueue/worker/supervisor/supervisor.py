@@ -17,7 +17,7 @@ from typing import Protocol
 import psycopg
 
 from django_pgqueue.core import clock
-from django_pgqueue.core.backends import declared_queues
+from django_pgqueue.core.queue_lists import shown_queues
 from django_pgqueue.db.base import is_lock_conflict
 from django_pgqueue.db.client.connection import Session
 from django_pgqueue.db.client.reconnect import Outage, RejectedOptions, Stall, describe, log_rejected_burst
@@ -101,7 +101,7 @@ class Supervisor:
         logger.info(
             "Worker %s starting: queues %s, %d slot(s) in %d process(es), database %r.",
             os.getpid(),
-            self._config.queues.for_display(declared_queues(self._config.backend)),
+            shown_queues(self._config.queues, self._config.backend),
             self._config.slots,
             self._config.processes,
             self._config.database,
