@@ -281,18 +281,22 @@ class JobActionsAdmin(ReadOnlyAdmin):
             _remove_action_choices(context)
             context["action_buttons"] = [
                 Button(action, self._job_url(request, str(obj.pk), action.name), action in HAVE_FORMS)
-                for action in self.offered_actions(request, ACTIONS.values())
+                for action in self._declared_actions(request, ACTIONS.values())
                 if _applies(action, obj)
             ]
-            if self.offered_actions(request, [REQUEUE]):
+            if self._declared_actions(request, [REQUEUE]):
                 context["requeue_dependencies_url"] = self._job_url(request, str(obj.pk), "requeue_dependencies")
         return super().render_change_form(request, context, *args, **kwargs)
 
     def offered_actions(self, request: HttpRequest, actions: Iterable[ActionLabels]) -> list[ActionLabels]:
-        """Return those of *actions* that the user may apply and that a subclass has not removed."""
-        # Django itself omits some, such as all in a popup. That must not remove an edit or the buttons of a job.
+        """Return those of *actions* that the user may apply to a list and that a subclass has not removed."""
+        # Django itself omits some, such as all in a popup.
         removed = admin.ModelAdmin.get_actions(self, request).keys() - list_actions(self, request)
-        names = set(self.actions or ()) - removed
+        return [action for action in self._declared_actions(request, actions) if action.name not in removed]
+
+    def _declared_actions(self, request: HttpRequest, actions: Iterable[ActionLabels]) -> list[ActionLabels]:
+        """The buttons of one job have their own URLs, so they work even if ``get_actions()`` turns bulk actions off."""
+        names = set(self.actions or ())
         return [
             action
             for action in actions

@@ -61,17 +61,28 @@ def test_subclass_without_the_action_has_no_button(admin, monkeypatch):
     assert "<form" not in "".join(problems_of(admin))
 
 
-@pytest.mark.parametrize("page", [OVERVIEW, f"{LIST}?status=failed", f"{LIST}dead-letters/", LIST + "{}/change/"])
-def test_no_page_offers_an_action_that_get_actions_removes(admin, monkeypatch, page):
+@pytest.mark.parametrize("page", [OVERVIEW, f"{LIST}?status=failed", f"{LIST}dead-letters/"])
+def test_no_page_offers_a_bulk_action_that_get_actions_removes(admin, monkeypatch, page):
     def get_actions(self, request, action_location=None):
         return {name: action for name, action in ModelAdmin.get_actions(self, request).items() if name != "requeue"}
 
-    address, button = page.format(fail()), re.compile("<button[^>]*>Requeue")
-    assert button.search(text_of(admin.get(address)))
+    fail()
+    button = re.compile("<button[^>]*>Requeue")
+    assert button.search(text_of(admin.get(page)))
 
     monkeypatch.setattr(JobAdmin, "get_actions", get_actions)
 
-    assert not button.search(text_of(admin.get(address)))
+    assert not button.search(text_of(admin.get(page)))
+
+
+@pytest.mark.parametrize("nothing", [{}, None])
+def test_a_job_keeps_its_buttons_when_bulk_actions_are_turned_off(admin, monkeypatch, nothing):
+    job_id = fail()
+
+    monkeypatch.setattr(JobAdmin, "get_actions", lambda self, request, action_location=None: nothing)
+
+    assert re.search("<button[^>]*>Requeue", text_of(admin.get(f"{LIST}{job_id}/change/")))
+    assert admin.get(f"{LIST}dead-letters/").status_code == admin.get(OVERVIEW).status_code == 200
 
 
 def test_other_problems_have_no_button(admin):
