@@ -83,7 +83,7 @@ def test_job_runs_on_the_main_thread_as_in_a_worker(pgqueue, settings):
     assert printed == f"Job {job_id} is done. It returned ['MainThread', {settings.LANGUAGE_CODE!r}, 1].\n"
     assert row(job_id, "metadata", "progress__done") == ({"wrapped": True}, 3)
     assert row(other, "status") == ("pending",)
-    assert (started[0]["backend"], started[0]["concurrency"]) == ("default", 1)
+    assert (started[0]["backend"], started[0]["concurrency"], started[0]["queues"]) == ("default", 1, ())
 
 
 def test_json_output_is_separate_from_what_the_task_prints(pgqueue):

@@ -68,7 +68,7 @@ def _run_like_a_worker(command: Invocation, job: Job) -> Report:
     translation.deactivate()  # the command has no language, whereas a worker has the project's
     startup.restore()
     registry.import_task_modules()  # they may connect receivers
-    worker_process_started.send(None, backend=backend.alias, concurrency=1)
+    worker_process_started.send(None, backend=backend.alias, concurrency=1, queues=())
     try:
         with _masked_log(call_of(job)):
             return ForegroundRun(backend.database, backend.settings, job.pk).run(command.operator, _refusal)
