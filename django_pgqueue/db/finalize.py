@@ -267,7 +267,7 @@ def _statements_for(outcomes: Outcomes, result: FinalizeResult) -> list[tuple[Wr
     for task_path in sorted({outcome.task_path for outcome in by_kind[Postponed]}):
         calls.append((_postpone, [outcome for outcome in by_kind[Postponed] if outcome.task_path == task_path]))
     for (started, *_), group in groupby(sorted(by_kind[Released], key=_release_group), key=_release_group):
-        calls.append((_interrupt if started else _release, list(group)))
+        calls += [(_interrupt if started else _release, part) for part in _batches(list(group))]
     return calls
 
 
@@ -471,7 +471,10 @@ WITH released AS (
 SELECT id, (SELECT count(*) FROM notified) FROM released
 """
 _DELAYED_SQL = "clock_timestamp() + make_interval(secs => %(delay)s::float8)"
-RELEASE_SQL = _RELEASE_SQL.format(assignments=f"available_at = GREATEST(available_at, {_DELAYED_SQL})")
+# Rows are updated in any order. To keep the jobs' order, read the clock once and date them a microsecond apart.
+_JOBS_BEHIND_SQL = "cardinality(%(ids)s::bigint[]) - array_position(%(ids)s::bigint[], id)"
+_IN_ORDER_SQL = f"(SELECT {_DELAYED_SQL}) - ({_JOBS_BEHIND_SQL}) * interval '1 microsecond'"
+RELEASE_SQL = _RELEASE_SQL.format(assignments=f"available_at = GREATEST(available_at, {_IN_ORDER_SQL})")
 POSTPONE_SQL = _RELEASE_SQL.format(
     assignments=f"available_at = {paused_tasks.postponed_until_sql(_DELAYED_SQL)}, claimed_by = NULL"
 )

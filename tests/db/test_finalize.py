@@ -249,6 +249,16 @@ def test_a_released_job_goes_behind_those_that_have_waited_meanwhile(any_finaliz
     assert claim_one().id == other
 
 
+@pytest.mark.parametrize("count", [5, finalizing.BATCH_ROWS + 5])
+def test_released_jobs_keep_their_order_if_it_is_not_that_of_their_ids(any_finalize, count):
+    ids = enqueue_jobs(count)
+    Job.objects.filter(pk__in=ids[-2:]).update(available_at=timezone.now() - timedelta(hours=1))
+
+    any_finalize([Released(claim) for claim in claim_jobs(count)])
+
+    assert [claim.job_id for claim in claim_jobs(count)] == [*ids[-2:], *ids[:-2]]
+
+
 def test_an_interruption_is_recorded_and_refunded(any_finalize):
     """A worker that shuts down does not use up an attempt of the job that it interrupts."""
     claim = a_claim("host:7", max_attempts=1)

@@ -121,6 +121,7 @@ class TestChild:
         ids = self.claim_new(driver, 200)
         running = begin_tasks(driver, 4)
         enqueue()
+        driver.claimer._throttle.may_scan = driver.claimer._throttle.must_scan = lambda: False  # as after slow scans
         driver.clock.now += 2 * STALE_SECONDS
         driver.run_once()
 
