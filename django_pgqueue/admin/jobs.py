@@ -31,6 +31,7 @@ from django_pgqueue.models.statuses import stored_statuses
 
 from . import filters, paused_queues
 from .action_labels import ACTIONS, CANCEL, DISCARD, HOLD, MOVE, REQUEUE, RESCHEDULE, RUN_NOW, TOO_MANY_MATCHES, UNHOLD
+from .action_names import for_failed_jobs
 from .actions import JobActionsAdmin, selects_across
 from .changelist import EVERYWHERE_VAR, SORTED_TABLE, Access, CappedPaginator, JobChangeList, access_for, pinned_job_ids
 from .job_columns import JobColumnsAdmin
@@ -242,6 +243,6 @@ class JobAdmin(JobActionsAdmin, JobColumnsAdmin):
             "groups_are_all": len(causes) <= dead_letters.SHOWN_GROUPS,
             "scanned": scanned,
             "jobs_are_all": scanned < dead_letters.SCANNED_JOBS,
-            "dead_letter_actions": self.offered_actions(request, (REQUEUE, DISCARD)),
+            "dead_letter_actions": self.offered_actions(for_failed_jobs(request), (REQUEUE, DISCARD)),
         }
         return TemplateResponse(request, "admin/django_pgqueue/job/dead_letters.html", context)

@@ -75,6 +75,17 @@ def test_no_page_offers_a_bulk_action_that_get_actions_removes(admin, monkeypatc
     assert not button.search(text_of(admin.get(page)))
 
 
+@pytest.mark.parametrize("page", [OVERVIEW, f"{LIST}?status=failed", f"{LIST}dead-letters/"])
+def test_every_page_offers_an_action_that_only_the_list_of_failed_jobs_has(admin, monkeypatch, page):
+    def get_actions(self, request, action_location=None):
+        return ModelAdmin.get_actions(self, request) if request.GET.get("status") == "failed" else {}
+
+    fail()
+    monkeypatch.setattr(JobAdmin, "get_actions", get_actions)
+
+    assert re.search("<button[^>]*>Requeue", text_of(admin.get(page)))
+
+
 @pytest.mark.parametrize("nothing", [{}, None])
 def test_a_job_keeps_its_buttons_when_bulk_actions_are_turned_off(admin, monkeypatch, nothing):
     job_id = fail()

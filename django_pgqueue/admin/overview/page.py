@@ -24,7 +24,7 @@ from django.utils.translation import gettext
 
 from django_pgqueue.admin import navigation, paused_queues
 from django_pgqueue.admin.action_labels import REQUEUE
-from django_pgqueue.admin.action_names import list_actions
+from django_pgqueue.admin.action_names import for_failed_jobs, list_actions
 from django_pgqueue.admin.actions import JobActionsAdmin
 from django_pgqueue.admin.readonly import ReadOnlyAdmin, missing_migrations_message, unsupported_database_message
 from django_pgqueue.admin.rendering import worker_state
@@ -171,7 +171,7 @@ class Overview:
         if kind != "failing_task" or link is None or link.query["status"] != Status.FAILED:
             return False
         job_admin = cast(JobActionsAdmin, self._site.get_model_admin(Job))
-        return bool(job_admin.offered_actions(self._request, [REQUEUE]))
+        return bool(job_admin.offered_actions(for_failed_jobs(self._request), [REQUEUE]))
 
     @cached_property
     def _detected(self) -> list[Problem]:
