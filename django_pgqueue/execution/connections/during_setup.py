@@ -6,13 +6,13 @@ read each other's rows.
 """
 
 from collections.abc import Callable
-from functools import wraps
+from functools import partial, wraps
 from typing import Any, ParamSpec, TypeVar
 
 from django.apps import apps
-from django.db import connections
 from django.db.backends.postgresql.base import DatabaseWrapper
 
+from .newly_opened import closing_new_connections
 from .pooling_backends import end_session, has_own_pool
 
 P = ParamSpec("P")
@@ -26,14 +26,8 @@ def closing_during_setup(function: Callable[P, T]) -> Callable[P, T]:
     def call(*args: P.args, **kwargs: P.kwargs) -> T:
         if apps.ready:
             return function(*args, **kwargs)
-        connected = [each for each in connections.all(initialized_only=True) if each.connection is not None]
-        pools = _open_pools()
-        try:
+        with closing_new_connections(partial(_close, earlier_pools=_open_pools())):
             return function(*args, **kwargs)
-        finally:
-            for wrapper in connections.all(initialized_only=True):
-                if wrapper not in connected:
-                    _close(wrapper, had_pool=wrapper.alias in pools)
 
     return call
 
@@ -44,14 +38,12 @@ def _open_pools() -> dict[str, Any]:
     return {alias: pool for alias, pool in pools.items() if not pool.closed}
 
 
-def _close(wrapper: Any, *, had_pool: bool) -> None:
+def _close(wrapper: Any, *, earlier_pools: dict[str, Any]) -> None:
     if wrapper.connection is not None:
-        if not wrapper.autocommit:  # The project has yet to commit the job.
-            return
         if has_own_pool(wrapper):
             end_session(wrapper.connection)
         wrapper.close()
-    pool = None if had_pool else _open_pools().get(wrapper.alias)
+    pool = None if wrapper.alias in earlier_pools else _open_pools().get(wrapper.alias)
     # A second request for a connection means that another thread has begun to use the pool.
     if pool is not None and pool.get_stats().get("requests_num", 0) <= 1:
         wrapper.close_pool()
