@@ -5,7 +5,7 @@ Read `outcomes` first, which says how an attempt can end. Then read `conf` for t
 a task's, and `keys` and `limits` for concurrency groups.
 
 - Options: `conf`, `task_options`, `parsing`, `backends`, `other_backends`, `queues`.
-- Arguments: `serialization`, `typed_values`, `annotations`, `edits`, `masking`, `secret_copies`.
+- Arguments: `serialization`, `typed_values`, `annotations`, `decorators`, `edits`, `masking`, `secret_copies`.
 - Attempts: `outcomes`, `states`, `backoff`, `context`, `stop_requests`, `job_result`, `history`, `counters`.
 - Errors: `errors`, `hints`, `locations`.
 - Concurrency groups: `keys`, `limits`, `overrides`.

@@ -5,6 +5,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime, time
 from decimal import Decimal
+from inspect import Parameter, Signature
 from typing import Any, TypeVar
 from zoneinfo import ZoneInfo
 
@@ -12,7 +13,7 @@ from django_pgqueue.compat import Task
 
 from . import serialization
 from .keys import CallKey, Keys, current_group
-from .serialization import signature_of
+from .serialization import layer_signatures, signature_of
 from .task_options import options_of
 
 Call = tuple[list[Any], dict[str, Any]]
@@ -50,6 +51,11 @@ class Edit:
                 args[names.index(name)] = value
             else:
                 kwargs[name] = value
+        if doubt := self._doubt(task, old, (args, kwargs)):
+            raise ValueError(
+                f"A decorator or task class may change the arguments of {task.func.__qualname__}(), and {doubt}. "
+                "Replace both args and kwargs (--args and --kwargs), with the arguments all by position or all by name."
+            )
         labels: list[str | int] = [*names, *range(len(names) + 1, max(len(args), len(old[0])) + 1)]
         before = dict(zip(labels, old[0], strict=False)) | old[1]
 
@@ -60,6 +66,57 @@ class Edit:
                 raise ValueError(f"Argument {label!r} of {task.func.__qualname__}(): {error}") from None
 
         return list(map(typed, labels, args)), {name: typed(name, value) for name, value in kwargs.items()}
+
+    def _doubt(self, task: Task, old: Call, new: Call) -> str | None:
+        """
+        Return why *new* may fail below a decorator that accepts any arguments, where the usual check sees nothing.
+
+        These are guesses, so an edit that replaces the whole call is trusted, unless it repeats a required argument.
+        """
+        outer, *hidden = layer_signatures(task.func)
+        if not hidden or not _has_kind(outer, Parameter.VAR_KEYWORD):
+            return None
+        is_trusted = self.replaces_call and not self.changes
+        has_unnamed = len(new[0]) > len(positional_names(task))
+        for name in sorted(new[1].keys() - old[1].keys() - outer.parameters.keys()):
+            parameter = _receiving_parameter(name, hidden)
+            if parameter is None:
+                if not is_trusted:
+                    return f"the function has no parameter {name!r}"
+            elif has_unnamed and parameter.kind is Parameter.POSITIONAL_OR_KEYWORD:
+                is_repeated = parameter.default is Parameter.empty and len(new[0]) == len(old[0])
+                if is_repeated or not is_trusted:
+                    return f"{name!r} may already be passed by position"
+        if not is_trusted and _has_kind(outer, Parameter.VAR_POSITIONAL):
+            named = next((each for each in hidden if not _has_kind(each, Parameter.VAR_POSITIONAL)), outer)
+            if _fits(task, named, old) and not _fits(task, named, new):
+                return "the new call doesn't fit the function"
+        return None
+
+
+def _has_kind(signature: Signature, kind: int) -> bool:
+    return any(each.kind == kind for each in signature.parameters.values())
+
+
+def _receiving_parameter(name: str, signatures: list[Signature]) -> Parameter | None:
+    """Return the parameter that gets the keyword *name* if each of *signatures* passes on its ``**kwargs``."""
+    for signature in signatures:
+        parameter = signature.parameters.get(name)
+        if parameter and parameter.kind in (Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY):
+            return parameter
+        if not _has_kind(signature, Parameter.VAR_KEYWORD):
+            return None
+    return Parameter("kwargs", Parameter.VAR_KEYWORD)
+
+
+def _fits(task: Task, signature: Signature, call: Call) -> bool:
+    """Return whether *call* fits *signature*. Unknown keywords are taken to be those of a decorator."""
+    context = [None] if task.takes_context else []
+    try:
+        signature.bind(*context, *call[0], **dict.fromkeys(call[1].keys() & signature.parameters.keys()))
+    except TypeError:
+        return False
+    return True
 
 
 def positional_names(task: Task) -> list[str]:

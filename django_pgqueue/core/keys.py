@@ -21,7 +21,8 @@ from typing import Any, Literal, NamedTuple, get_args
 
 from . import backoff, parsing
 from .conf import MAX_JOB_KEY_LENGTH, is_job_key
-from .serialization import bind_arguments, plain, signature_of
+from .decorators import hiding_decorator
+from .serialization import bind_arguments, layer_signatures, plain, signature_of
 from .text import short_repr
 from .typed_values import TYPES
 
@@ -151,6 +152,11 @@ def compile_key(name: str, key: Any, function: Callable[..., Any], takes_context
     for field in fields:
         if field not in known:
             arguments = ", ".join(known) or "none"
+            if decorator := hiding_decorator(function):
+                raise ValueError(
+                    f"{name} names {field!r}, but the decorator {decorator} may change the task's arguments, so a "
+                    f"template can use only those that it names itself ({arguments}). Use a function as the key"
+                )
             raise ValueError(f"{name} names {field!r}, but the arguments of the task are: {arguments}")
     return CallKey(name, key, function, takes_context, tuple(fields)) if fields else key.format()
 
@@ -158,7 +164,7 @@ def compile_key(name: str, key: Any, function: Callable[..., Any], takes_context
 def parameters_in_braces(key: str, function: Callable[..., Any]) -> bool:
     """Return whether the literal *key* looks like a template over the arguments of *function*."""
     names = re.findall(r"\{(\w+)[}:!.\[]", key) if "{" in key else ()
-    return bool(names) and not signature_of(function).parameters.keys().isdisjoint(names)
+    return bool(names) and any(each.parameters.keys() & names for each in layer_signatures(function))
 
 
 def _template_fields(template: str) -> list[str]:

@@ -18,6 +18,7 @@ from django.views.debug import SafeExceptionReporterFilter, get_default_exceptio
 from django.views.decorators import debug
 
 from .conf import unmasked_names
+from .decorators import wrapped_functions
 from .secret_copies import MIN_CHARS, CopyFinder
 from .serialization import MAX_DEPTH
 
@@ -144,15 +145,6 @@ def sensitive_variables_of(function: Callable[..., Any] | None) -> frozenset[str
             variables = debug.coroutine_functions_to_sensitive_variables.get(key, ())
         names.update([ALL] if variables == ALL else variables)
     return frozenset(names)
-
-
-def wrapped_functions(function: Callable[..., Any] | None) -> Iterator[Callable[..., Any]]:
-    """Yield *function*, then the function that it decorates, and so on."""
-    for _layer in range(MAX_DEPTH):  # __wrapped__ may form a cycle
-        if function is None:
-            return
-        yield function
-        function = getattr(function, "__wrapped__", None)
 
 
 def incompatibility() -> str | None:

@@ -17,6 +17,7 @@ import logging
 import math
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from functools import cache, lru_cache
 from typing import Any, NamedTuple, TypeVar
 
@@ -25,6 +26,7 @@ from django.utils.datastructures import MultiValueDict
 from django.utils.functional import Promise
 
 from . import typed_values
+from .decorators import called_function, wrapped_functions
 from .typed_values import TypedString
 
 logger = logging.getLogger("django_pgqueue")
@@ -83,9 +85,12 @@ def encode_call(
     *,
     typed: bool = False,
     max_bytes: int = MAX_JSON_BYTES,
+    checks_signature: bool = True,
 ) -> EncodedCall:
     """Return *args* as a JSON array and *kwargs* as a JSON object. See `normalize_call` for the exceptions."""
-    call = normalize_call(function, takes_context, args, kwargs, typed=typed, max_bytes=max_bytes)
+    call = normalize_call(
+        function, takes_context, args, kwargs, typed=typed, max_bytes=max_bytes, checks_signature=checks_signature
+    )
     return call.encode(function, max_bytes)
 
 
@@ -97,6 +102,7 @@ def normalize_call(
     *,
     typed: bool = False,
     max_bytes: int = MAX_JSON_BYTES,
+    checks_signature: bool = True,
 ) -> NormalizedCall:
     """
     Validate and copy the arguments of a call.
@@ -108,7 +114,8 @@ def normalize_call(
     if (size := 3 * (len(args) + len(kwargs))) > max_bytes:
         raise _too_large(f"The arguments of {function.__qualname__}() take at least {size:,}", max_bytes)
     if kwargs or not signature.min_positional <= len(args) <= signature.max_positional:
-        signature.check(args, kwargs)
+        if checks_signature:
+            signature.check(args, kwargs)
     elif all(map(_is_simple, args)):
         return NormalizedCall(list(args), {})
     name, normalize = function.__qualname__, _Normalizer(typed, max_bytes)
@@ -255,10 +262,16 @@ def read_signature(function: Callable[..., Any], *, follow_wrapped: bool = True)
 
 def signature_of(function: Callable[..., Any]) -> inspect.Signature:
     """Return the signature of the function that will be called, rather than of one that it wraps."""
-    # Django's @sensitive_variables is known to pass its arguments on unchanged.
-    while getattr(getattr(function, "__code__", None), "co_name", None) == "sensitive_variables_wrapper":
-        function = function.__wrapped__  # type: ignore[attr-defined]
-    return read_signature(function, follow_wrapped=False)
+    return read_signature(called_function(function), follow_wrapped=False)
+
+
+def layer_signatures(function: Callable[..., Any]) -> list[inspect.Signature]:
+    """Return `signature_of` *function*, and then of each function below it, which may get other arguments."""
+    signatures = []
+    for layer in wrapped_functions(function):
+        with suppress(TypeError, ValueError):  # not every callable has a signature
+            signatures.append(signature_of(layer))
+    return signatures
 
 
 class _Signature:

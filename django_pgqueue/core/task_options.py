@@ -76,6 +76,7 @@ class TaskOptions:
 
     polls_cancelled: ClassVar[bool] = True  # if it takes a context, it may be checking ``context.cancelled``
     uses_default_timeout: ClassVar[bool] = True  # whether the backend's TIMEOUT applies if *timeout* is None
+    checks_updated_calls: ClassVar[bool] = True  # whether update_job() compares the arguments with the signature
 
     @property
     def expires_seconds(self) -> float | None:

@@ -24,7 +24,10 @@ def to_columns(task: DjangoTask, changes: JobChanges, max_bytes: int) -> dict[st
     columns: dict[str, Any] = {}
     if "args" in changes or "kwargs" in changes:
         args, kwargs, typed = changes.get("args", ()), changes.get("kwargs", {}), options_of(task).keeps_types
-        call = serialization.encode_call(task.func, task.takes_context, args, kwargs, typed=typed, max_bytes=max_bytes)
+        is_checked = options_of(task).checks_updated_calls
+        call = serialization.encode_call(
+            task.func, task.takes_context, args, kwargs, typed=typed, max_bytes=max_bytes, checks_signature=is_checked
+        )
         columns |= call._asdict()
     if "metadata" in changes:
         columns["metadata"] = serialization.encode_metadata(changes["metadata"], max_bytes)

@@ -17,8 +17,9 @@ from typing import Any, NamedTuple
 from django.db import models
 
 from django_pgqueue import registry
+from django_pgqueue.core.decorators import wrapped_functions
 from django_pgqueue.core.history import read_history
-from django_pgqueue.core.masking import MASK, Masker, wrapped_functions
+from django_pgqueue.core.masking import MASK, Masker
 from django_pgqueue.core.serialization import read_signature, restore_call, restore_value
 from django_pgqueue.core.text import escape_line
 

@@ -5,9 +5,14 @@ from functools import partial, wraps
 
 import celery
 import pytest
+from django.db import transaction
 from django.views.decorators.debug import sensitive_variables
 
 from django_pgqueue.contrib.celery.parameters import copy_parameters
+from django_pgqueue.models import Job
+from tests.support.app.decorated_tasks import logged
+
+from .helpers import run_all
 
 UNCHECKED = "(context, /, *args, **kwargs)"
 
@@ -67,8 +72,10 @@ def signatures_of(definition, **options):
         (charge, {"autoretry_for": [OSError]}),
         (bound_charge, {"bind": True}),
         (sensitive_variables("card")(charge), {}),
+        (transaction.atomic(charge), {}),
+        (transaction.atomic(bound_charge), {"bind": True, "autoretry_for": [OSError]}),
     ],
-    ids=["plain", "autoretry", "bound", "sensitive"],
+    ids=["plain", "autoretry", "bound", "sensitive", "atomic", "bound and atomic"],
 )
 def test_a_call_is_checked_if_it_reaches_the_function_unchanged(function, options):
     assert signatures_of(function, **options) == ("(context, /, order_id, card)", ["order_id", "card"])
@@ -89,3 +96,65 @@ def test_a_call_is_checked_if_it_reaches_the_function_unchanged(function, option
 )
 def test_other_calls_are_only_named(definition, options, names):
     assert signatures_of(definition, **options) == (UNCHECKED, names)
+
+
+def ship(order_id):
+    return order_id
+
+
+def bound_ship(self, order_id):
+    return order_id
+
+
+class Traced(celery.Task):
+    def __call__(self, *args, **kwargs):
+        return super().__call__(*args, **kwargs)
+
+
+@pytest.fixture
+def define(app, db):
+    yield partial(app.task, name="decorated", shared=False, lazy=False)
+    app.tasks.pop("decorated")
+
+
+def returned():
+    run_all()
+    return Job.objects.get(status="done").return_value
+
+
+@pytest.mark.parametrize("function", [ship, bound_ship])
+def test_an_argument_of_an_atomic_task_is_edited_by_name(define, function):
+    define(transaction.atomic(function), bind=function is bound_ship).delay(123)
+
+    Job.objects.get().edit({"order_id": 124})
+
+    assert returned() == 124
+
+
+@pytest.mark.parametrize(
+    ("function", "options"),
+    [(logged(ship), {}), (logged(bound_ship), {"bind": True}), (ship, {"base": Traced}), (ship, {"typing": False})],
+    ids=["decorator", "bound", "base class", "no typing"],
+)
+def test_an_unchecked_call_is_edited_by_position(define, function, options):
+    define(function, **options).delay(123)
+
+    for name in ("order_id", "misspelled"):
+        with pytest.raises(ValueError, match="--args"):
+            Job.objects.get().edit({name: 124})
+    Job.objects.get().edit(args=[125])
+
+    assert returned() == 125
+
+
+def test_an_atomic_task_whose_arguments_are_completed_later_can_retry(define):
+    @define(bind=True, before_start=lambda self, task_id, args, kwargs: kwargs.update(card="stored"))
+    @transaction.atomic
+    def pay(self, order_id, card):
+        if not self.request.retries:
+            raise self.retry(args=[order_id + 1], kwargs={})
+        return [order_id, card]
+
+    pay.delay(123)
+
+    assert returned() == [124, "stored"]

@@ -23,6 +23,7 @@ class CeleryTask(Task):
 
     polls_cancelled = False  # Celery tasks don't see the context, so there is no reason to wait before interrupting
     uses_default_timeout = False  # Celery has its own setting, task_time_limit
+    checks_updated_calls = False  # Celery checks a retry, and before_start() or a signal may still change its arguments
 
     @property
     def module_path(self) -> str:

@@ -8,6 +8,8 @@ from typing import Any
 import celery
 from celery.utils.functional import head_from_fun
 
+from django_pgqueue import sources
+
 CONTEXT = Parameter("context", Parameter.POSITIONAL_ONLY)  # Django requires this name
 
 
@@ -33,7 +35,7 @@ def copy_parameters(celery_task: celery.Task, run: Any) -> None:
     layer.__signature__ = inspect.Signature([CONTEXT.replace(name="_celery_context"), *parameters])
     layer.__wrapped__ = function
 
-    checked = _parameters(inspect.unwrap(function, stop=_may_change_the_call), is_bound)
+    checked = _parameters(_called_function(function), is_bound)
     if not _is_called_directly(celery_task) or any(each.name == CONTEXT.name for each in checked):
         run.__signature__ = inspect.signature(run)
     else:
@@ -50,8 +52,9 @@ def _parameters(function: Callable[..., Any], is_bound: bool) -> list[Parameter]
         return [Parameter("args", Parameter.VAR_POSITIONAL), Parameter("kwargs", Parameter.VAR_KEYWORD)]
 
 
-def _may_change_the_call(layer: Callable[..., Any]) -> bool:
-    return getattr(getattr(layer, "__code__", None), "co_name", None) != "sensitive_variables_wrapper"
+def _called_function(function: Callable[..., Any]) -> Callable[..., Any]:
+    # A running process of 0.11.0 or earlier may import this file after an upgrade, and lacks the helper.
+    return sources.called_function(function) if hasattr(sources, "called_function") else function
 
 
 def _is_called_directly(celery_task: celery.Task) -> bool:

@@ -318,7 +318,7 @@ def _edit_arguments(subcommand: str, command: Invocation, jobs: JobQuerySet[Job]
 
 def _value(name: str, text: str, job: Job | None) -> Any:
     """Read *text* so that the argument keeps the kind of its value in *job*: a postcode stays a string."""
-    current = ((job and job.arguments) or {}).get(name)
+    current = _named_arguments(job).get(name) if job else None
     if isinstance(current, str):
         return text
     function = job and _function_of(job)
@@ -334,6 +334,11 @@ def _value(name: str, text: str, job: Job | None) -> Any:
             return text
         hint = "" if name.endswith(":") else f""" For a string, write {name}:='"…"'."""
         raise ValueError(f"{error}{hint}") from None
+
+
+def _named_arguments(job: Job) -> dict[str, Any]:
+    """Keyword arguments have names even if a decorator hides those of the positional ones."""
+    return job.arguments or (job.kwargs if isinstance(job.kwargs, dict) else {})
 
 
 def _function_of(job: Job) -> Callable[..., Any] | None:

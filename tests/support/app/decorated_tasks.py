@@ -1,0 +1,118 @@
+"""Tasks with another decorator below ``@task``. Each returns what it was called with."""
+
+from contextlib import asynccontextmanager, contextmanager
+from functools import wraps
+
+import wrapt
+from django.db import transaction
+from django.utils import translation
+from django.views.decorators.debug import sensitive_variables
+
+from django_pgqueue import consume_once, task
+
+
+@contextmanager
+def timed():
+    yield
+
+
+@asynccontextmanager
+async def async_timed():
+    yield
+
+
+def logged(function):
+    @wraps(function)
+    def wrapper(*args, **kwargs):
+        return function(*args, **kwargs)
+
+    return wrapper
+
+
+def with_client(function):
+    @wraps(function)
+    def wrapper(*args, **kwargs):
+        return function("client", *args, **kwargs)
+
+    return wrapper
+
+
+def with_client_atomically(function):
+    @wraps(function)
+    @transaction.atomic
+    def wrapper(*args, **kwargs):
+        return function("client", *args, **kwargs)
+
+    return wrapper
+
+
+@wrapt.decorator
+def with_client_by_proxy(function, instance, args, kwargs):
+    return function("client", *args, **kwargs)
+
+
+def in_tenant(function):
+    @wraps(function)
+    def wrapper(tenant, *args, force=False, **kwargs):
+        return [tenant, force, function(*args, **kwargs)]
+
+    return wrapper
+
+
+@task
+@transaction.atomic
+def atomic(order_id):
+    return order_id
+
+
+@task(takes_context=True)
+@translation.override("de")
+@sensitive_variables("card")
+@timed()
+def stacked(context, order_id):
+    return order_id
+
+
+@task
+@async_timed()
+async def awaited(order_id):
+    return order_id
+
+
+@task
+@consume_once(lambda order_id: order_id)
+def consumed(order_id):
+    return order_id
+
+
+@task
+@logged
+def unknown(order_id, *, postcode=""):
+    return [order_id, postcode]
+
+
+@task
+@transaction.atomic
+@with_client
+def added(client, order_id=None):
+    return [client, order_id]
+
+
+@task
+@with_client_atomically
+def added_atomically(client, order_id):
+    return [client, order_id]
+
+
+@task
+@transaction.atomic
+@with_client_by_proxy
+def added_by_proxy(client, order_id):
+    return [client, order_id]
+
+
+@task
+@logged
+@in_tenant
+def removed(order_id):
+    return order_id
