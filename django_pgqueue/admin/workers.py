@@ -1,6 +1,6 @@
 """The admin for workers: what each is doing, and stopping and resuming its claiming."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple, cast
 
 from django.contrib import admin, messages
@@ -10,6 +10,8 @@ from django.contrib.admin.views.main import ChangeList
 from django.db import models
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.urls import reverse
+from django.utils.html import format_html
+from django.utils.text import capfirst
 from django.utils.translation import gettext, ngettext
 from django.utils.translation import gettext_lazy as _
 
@@ -19,8 +21,8 @@ from django_pgqueue.models.workers import WorkerQuerySet
 
 from .action_names import list_actions
 from .readonly import ReadOnlyAdmin
-from .rendering import worker_state
-from .rendering.display import relative_time
+from .rendering import worker_load, worker_state
+from .rendering.display import breakable, relative_time
 from .rendering.identifiers import replace_columns
 
 SHOWN_JOBS = 20
@@ -35,22 +37,17 @@ class Button(NamedTuple):
 @admin.display(description=_("queues"), ordering="queues")
 def queues(worker: Worker) -> str:
     """The column that replaces the field of this name."""
-    return describe_queues(worker)
+    return _labeled(_("queues"), breakable(describe_queues(worker)))
+
+
+def _labeled(label: Any, value: str) -> str:
+    """On a phone, the list has no columns, and shows *label* above the value."""
+    return format_html('<span data-label="{}">{}</span>', capfirst(label), value)
 
 
 @admin.register(Worker)
 class WorkerAdmin(ReadOnlyAdmin):
-    list_display = (
-        "name",
-        "state",
-        "is_alive",
-        "hostname",
-        "queues",
-        "concurrency",
-        "started",
-        "seen",
-        "last_iteration",
-    )
+    list_display = ("name", "state", "queues", "running", "started", "seen")
     ordering = ("name",)
     search_fields = ("name", "hostname")
     actions = ("drain", "resume")
@@ -60,14 +57,32 @@ class WorkerAdmin(ReadOnlyAdmin):
     def get_queryset(self, request: HttpRequest) -> models.QuerySet:
         return cast(WorkerQuerySet, super().get_queryset(request)).with_silence()
 
+    def get_list_display(self, request: HttpRequest) -> Any:
+        # A subclass may link a column that only earlier releases listed, such as "hostname".
+        columns = super().get_list_display(request)
+        missing = [name for name in self.list_display_links or () if name not in columns]
+        return (*columns, *missing) if missing else columns
+
     def get_changelist_instance(self, request: HttpRequest) -> ChangeList:
         changelist = super().get_changelist_instance(request)
         replace_columns(changelist, {"queues": queues})
+        self._add_job_counts(changelist.result_list)
         return changelist
 
+    def _add_job_counts(self, workers: Iterable[Any]) -> None:
+        # Not a subquery, because the list must load while the job table is locked.
+        counts = worker_load.count_running(self.database)
+        for worker in workers:
+            worker.pgqueue_job_count = None if counts is None else counts[worker.name]
+
+    def _job_count(self, worker: Any) -> int | None:
+        if not hasattr(worker, "pgqueue_job_count"):
+            self._add_job_counts([worker])
+        return cast(int | None, worker.pgqueue_job_count)
+
     def _state_of(self, worker: Worker) -> worker_state.State:
-        # Its jobs matter only once a worker has stopped claiming.
-        has_jobs = worker.is_claiming is False and bool(worker_state.running_jobs(self.database, worker.name))
+        # Its jobs matter only once a worker has stopped claiming. If they can't be counted, it may still have some.
+        has_jobs = worker.is_claiming is False and self._job_count(worker) != 0
         return worker_state.state_of(worker, has_jobs=has_jobs)
 
     def has_view_permission(self, request: HttpRequest, obj: Worker | None = None) -> bool:
@@ -83,7 +98,7 @@ class WorkerAdmin(ReadOnlyAdmin):
         worker = context["original"]
         context["title"], context["subtitle"] = gettext("Worker %(name)s") % {"name": worker.name}, None
         context["facts"] = [
-            (label_for_field(name, self.model, self), queues(worker) if name == "queues" else value)
+            (label_for_field(name, self.model, self), describe_queues(worker) if name == "queues" else value)
             for name in FACTS
             if (value := lookup_field(name, worker, self)[2]) is not None
         ]
@@ -166,18 +181,24 @@ class WorkerAdmin(ReadOnlyAdmin):
     def state(self, worker: Any) -> str:
         return self._state_of(worker).badge
 
+    @admin.display(description=_("Running"))
+    def running(self, worker: Worker) -> str:
+        busy = worker_load.busy_slots(worker, self._job_count(worker))
+        text = gettext("%(running)s of %(slots)s") % {"running": busy, "slots": worker.concurrency}
+        return _labeled(_("Running"), text)
+
     @admin.display(description=_("alive"), boolean=True)
     def is_alive(self, worker: Any) -> bool | None:
         return None if worker.state(has_jobs=False) == "between_runs" else worker.is_alive
 
-    @admin.display(description=_("started at"), ordering="started_at")
+    @admin.display(description=_("started"), ordering="started_at")
     def started(self, worker: Worker) -> str:
-        return relative_time(worker.started_at)
+        return _labeled(_("started"), relative_time(worker.started_at))
 
-    @admin.display(description=_("last heartbeat at"), ordering="seen_at")
+    @admin.display(description=_("last heartbeat"), ordering="seen_at")
     def seen(self, worker: Worker) -> str:
-        return relative_time(worker.seen_at)
+        return _labeled(_("last heartbeat"), relative_time(worker.seen_at))
 
-    @admin.display(description=_("last loop iteration at"), ordering="turned_at")
+    @admin.display(description=_("last loop iteration"), ordering="turned_at")
     def last_iteration(self, worker: Worker) -> str | None:
         return None if worker.turned_at is None else relative_time(worker.turned_at)

@@ -582,16 +582,6 @@ def test_workers_are_listed_read_only(admin):
         page = text_of(admin.get("/admin/django_pgqueue/worker/"))
     responses = [admin.get(address), admin.post(address, {"name": "x"}), admin.get(f"{address}../delete/")]
 
-    assert cells_of(page) >= {"host", "email", "4"}
+    assert ">email<" in page and ">0 of 4<" in page
     assert 'title="2026-03-01 12:00:30 UTC"' in page
     assert [response.status_code for response in responses] == [200, 403, 403]
-
-
-def test_worker_without_recent_heartbeat_is_not_alive(admin):
-    for name, seconds in (("alive", 5), ("killed", 31)):
-        seen_at = timezone.now() - timedelta(seconds=seconds)
-        Worker.objects.create(name=name, hostname="host", process_id=1, queues="*", concurrency=4, seen_at=seen_at)
-
-    page = text_of(admin.get("/admin/django_pgqueue/worker/"))
-
-    assert re.findall(r'field-is_alive"><img[^>]* alt="(\w+)"', page) == ["True", "False"]

@@ -280,11 +280,14 @@ def test_key_numbers_sum_the_queues(admin):
         "Due 2 oldest: 3 min",
         "Running 1 4 slots",
         "Limited 0",
-        "Done, 1 h 1,200 20 per min",
+        "Done, 1 h 1,200 average 20 per min",
         "Failed, 1 h 2 7 retried, 3 expired",
         "Dead letters 1 last: 5 h ago",
     ]
     assert page.count("<span>Expired</span> <strong>3</strong>") == 2  # in the last hour, and in the last day
+    peaks = re.findall('pgqueue-peak">(.*?)<', page)
+    assert peaks[:3] == ["up to 1,000 per min", "up to 2 per min", "up to 3 per min"]
+    assert peaks[4:] == ["up to 2 per 15 min", "up to 3 per 15 min"]
 
 
 def test_a_command_is_shown_as_code_and_stays_text(admin, settings):

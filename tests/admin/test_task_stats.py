@@ -3,11 +3,13 @@
 import json
 import random
 import re
+from datetime import timedelta
 from html import unescape
 
 import pytest
 from django.db import connection
 from django.test.utils import CaptureQueriesContext
+from django.utils import timezone
 
 from django_pgqueue.admin.job_pages import task_stats
 from django_pgqueue.core.counters import OTHERS, TaskCounters
@@ -41,14 +43,14 @@ def test_a_row_has_counts_rates_and_percentiles(viewer):
     assert table(viewer)["export"] == {
         "Task": "export shop.tasks",
         "Attempts": "20",
-        "Failure rate": "15%",
+        "Failure rate": "15% failed",
         "Failed jobs": "1",
-        "Expired": "4",
-        **dict.fromkeys(["Due", "Limited", "Retrying", "Running"], "0"),
+        "Expired": "4 expired",
+        **dict.fromkeys(["Due", "Running"], "0"),
         "Median wait": "20 ms",
-        "p95 wait": "20 ms",
+        "p95 wait": "p95 20 ms",
         "Median run": "3 s",
-        "p95 run": "60 s",
+        "p95 run": "p95 60 s",
         "Total run": "2 min",
         "Trend": "First half of the period: 0 attempts, 0 unsuccessful. Second half: 20 attempts, 3 unsuccessful.",
     }
@@ -64,7 +66,7 @@ def test_shown_percentiles_are_within_a_quarter_of_the_exact_ones(viewer):
 
     for name, durations in samples.items():
         for heading, exact in (("Median run", durations[99]), ("p95 run", durations[189])):
-            number, unit = rows[name][heading].split()
+            number, unit = rows[name][heading].split()[-2:]
             assert 1 <= float(number) * {"ms": 0.001, "s": 1, "min": 60, "h": 3_600}[unit] / exact <= 1.25
 
 
@@ -73,9 +75,9 @@ def test_rare_failures_and_rare_successes_are_not_rounded_away(viewer):
     append(task_path="shop.tasks.bad", done=1, retried=99_999)
     append(task_path="shop.tasks.late", expired=1)
 
-    rates = {name: row["Failure rate"] for name, row in table(viewer).items()}
+    rates = {name: row.get("Failure rate") for name, row in table(viewer).items()}
 
-    assert rates == {"good": "0.1%", "bad": "99.9%", "late": "\N{EN DASH}"}
+    assert rates == {"good": "0.1% failed", "bad": "99.9% failed", "late": None}
 
 
 def test_rows_are_sorted_and_invalid_parameters_fall_back(viewer):
@@ -89,7 +91,7 @@ def test_rows_are_sorted_and_invalid_parameters_fall_back(viewer):
     assert first == ["busy", "slow", "busy", "flaky", "slow", "busy"]
 
 
-def test_each_number_is_below_the_link_that_sorts_by_it(viewer):
+def test_each_column_has_one_heading_and_the_menu_sorts_by_every_number(viewer):
     append(done=1, expired=1, cancelled=1)
     labels = task_stats.BACKLOG_LABELS | {name: column.label for name, column in task_stats.COLUMNS.items()}
 
@@ -100,7 +102,21 @@ def test_each_number_is_below_the_link_that_sorts_by_it(viewer):
         re.findall('data-label="(.*?)"', each) for each in re.findall("<td [^>]*pgqueue-number.*?</td>", page, re.S)
     ]
     assert [[labels[name] for name in names] for names in orders] == cells
-    assert [name for names in orders for name in names] == list(labels)
+    assert {len(names) for names in orders} == {1}
+    [menu] = re.findall("pgqueue-menu.*?</details>", page, re.S)
+    assert dict(re.findall(r'o=-(\w+)".*?>(.*?)</a>', menu)) == {"task": "Task", **labels}
+    assert ">Task ↑<" in menu
+
+
+def test_a_second_number_links_to_its_jobs(viewer):
+    make_job(lane="order:a")
+    limited = make_job("blocked", lane="order:a")
+    retrying = make_job(attempts=1, available_at=timezone.now() + timedelta(hours=1))
+
+    links = re.findall(r'<small [^>]*><a href="(.*?)">(.*?)</a>', text_of(viewer.get(TASKS)))
+
+    listed = {text: shown_ids(viewer.get(unescape(link))) for link, text in links}
+    assert listed == {"1 limited": [limited.pk], "1 retrying": [retrying.pk]}
 
 
 def test_the_period_selects_the_counters(viewer):

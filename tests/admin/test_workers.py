@@ -1,17 +1,23 @@
 """The worker pages: states, and stopping and resuming claiming."""
 
+import re
 from datetime import timedelta
 
 import pytest
+from django.contrib.admin import site
+from django.db import connection
+from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
 
 from django_pgqueue.admin import WorkerAdmin
+from django_pgqueue.admin.rendering import worker_state
 from django_pgqueue.models import Worker
 from tests.support.admin_pages import history, make_job, messages_of, text_of, without_tags
 from tests.support.helpers import second_connection, sql
 from tests.support.monitoring import make_worker
 
-WORKERS = "/admin/django_pgqueue/worker/"
+OVERVIEW = "/admin/django_pgqueue/"
+WORKERS = f"{OVERVIEW}worker/"
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("in_english")]
 
@@ -25,6 +31,10 @@ def page_of(client, worker):
     return without_tags(text_of(client.get(f"{WORKERS}{worker.pk}/change/")))
 
 
+def column(response, name):
+    return [without_tags(cell) for cell in re.findall(f'class="field-{name}">(.*?)</t[dh]>', text_of(response))]
+
+
 def test_the_list_shows_each_state(admin):
     now = timezone.now()
     make_worker("a")
@@ -34,10 +44,74 @@ def test_the_list_shows_each_state(admin):
     make_worker("e", seen_at=now - timedelta(minutes=5, seconds=1))
     make_job("running", claimed_by="c:7:1")
 
-    changelist = admin.get(WORKERS).context["cl"]
+    states = column(admin.get(WORKERS), "state")
 
-    states = [without_tags(changelist.model_admin.state(worker)) for worker in changelist.result_list]
     assert states == ["active", "draining", "draining", "drained", "no heartbeat for 5 min"]
+
+
+def test_a_stalled_loop_is_shown_beside_the_state_of_a_live_worker(admin):
+    now = timezone.now()
+    earlier = now - timedelta(minutes=5, seconds=1)
+    make_worker("a", turned_at=now)
+    stalled = make_worker("b", turned_at=earlier)
+    make_worker("c", turned_at=earlier, drained_at=now)
+    make_worker("d", turned_at=earlier, seen_at=earlier)
+    make_worker("e", turned_at=earlier, stopped_at=now)
+
+    assert column(admin.get(WORKERS), "state") == [
+        "active",
+        "active loop stalled for 5 min",
+        "draining loop stalled for 5 min",
+        "no heartbeat for 5 min",
+        "between runs",
+    ]
+    assert "has been stalled for 5 min" in page_of(admin, stalled)
+
+
+def test_running_jobs_are_counted_without_a_query_per_worker(admin, make_staff, monkeypatch):
+    monkeypatch.setattr(worker_state, "READ_JOBS", 1)
+    viewer = make_staff("view_worker")
+    with CaptureQueriesContext(connection) as queries:
+        viewer.get(WORKERS)
+    without_workers = len(queries)
+    for name, slots in (("a", 4), ("a:1", 1), ("b", 4)):
+        make_worker(name, concurrency=slots, drained_at=timezone.now(), is_claiming=False)
+    for owner in ("a:7:x/1", "a:8:y/1", "a:1:9:z/1", "a:1:9:z/1"):
+        make_job("running", claimed_by=owner)
+    make_job("done", claimed_by="b:7:x/1")
+
+    with CaptureQueriesContext(connection) as queries:
+        response = viewer.get(WORKERS)
+
+    assert len(queries) == without_workers
+    assert column(response, "running") == ["2 of 4", "1 of 1", "0 of 4"]
+    assert all(">2 of 4<" in text_of(client.get(OVERVIEW)) for client in (viewer, admin))
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("address", [WORKERS, OVERVIEW])
+def test_a_worker_is_not_called_idle_while_the_job_table_is_locked(admin, address):
+    make_worker(drained_at=timezone.now(), is_claiming=False)
+
+    with second_connection() as other:
+        sql(other, "BEGIN; LOCK TABLE django_pgqueue_job")
+        page = text_of(admin.get(address))
+
+    assert ">? of 4<" in page and ">draining<" in page
+
+
+def test_a_subclass_can_list_and_link_the_columns_of_earlier_releases(admin, monkeypatch):
+    columns = (*WorkerAdmin.list_display, "is_alive", "concurrency", "last_iteration")
+    monkeypatch.setattr(WorkerAdmin, "list_display", columns)
+    monkeypatch.setattr(WorkerAdmin, "list_display_links", ("hostname",))
+    make_worker("alive")
+    make_worker("killed", seen_at=timezone.now() - timedelta(seconds=31))
+
+    page = text_of(admin.get(WORKERS))
+
+    assert site.get_model_admin(Worker).check() == []
+    assert re.findall(r'field-is_alive"><img[^>]* alt="(\w+)"', page) == ["True", "False"]
+    assert re.findall(r'field-hostname"><a .*?>(\w+)', page) == ["alive", "killed"]
 
 
 def test_draining_and_resuming_are_recorded_and_return_to_the_page(make_staff):

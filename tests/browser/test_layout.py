@@ -1,11 +1,14 @@
-"""What only a layout shows: the navigation bar on a phone, the Tasks page on a laptop, and long names."""
+"""What only a layout shows: the navigation bar on a phone, the tables on a laptop, and long names."""
+
+from datetime import timedelta
 
 import pytest
+from django.utils import timezone
 
 from tests.admin.conftest import MAIN_PAGES
 from tests.support import busy_site
 from tests.support.admin_pages import make_attempt, make_job, page_of
-from tests.support.monitoring import append
+from tests.support.monitoring import append, make_worker
 from tests.support.schedules import make_schedule
 
 # The parts of a name are separate text nodes, and one that is broken has a rectangle on each line.
@@ -16,6 +19,8 @@ names => names.flatMap(name => [...name.childNodes]).filter(node => {
     return range.getClientRects().length > 1;
 }).map(node => node.textContent)
 """
+OVERFLOWS = "all => all.map(each => each.scrollWidth - each.clientWidth)"
+POD = "shop-worker-default-6d5f7c8b9a-q7wzn"
 
 pytestmark = [pytest.mark.browser, pytest.mark.django_db(transaction=True)]
 
@@ -56,18 +61,33 @@ def test_error_names_break_only_between_their_parts(visit):
 
 
 @pytest.mark.usefixtures("_in_each_language")
-def test_tables_fit_a_laptop_and_a_task_takes_two_lines(visit):
+def test_tables_fit_a_laptop_and_a_phone(visit):
     busy_site.fill()
     append(task_path="shop.subscriptions.billing.tasks.send_reminder", done=1, failed=1, expired=1, cancelled=1)
+    earlier = timezone.now() - timedelta(minutes=12)
+    make_worker(f"{POD}:1", turned_at=earlier, queues="default, urgent_notifications")
+    make_worker(f"{POD}:2", seen_at=earlier)
+    page = visit()
+
+    for name in ("Overview", "Workers", "Tasks"):
+        page.goto(MAIN_PAGES[name])
+        for width in (390, 1280):
+            page.set_viewport_size({"width": width, "height": 720})
+
+            assert set(page.locator("html, .pgqueue-module, .results").evaluate_all(OVERFLOWS)) == {0}, (name, width)
+    assert page.get_by_role("row", name="send_receipt").bounding_box()["height"] < 3 * 20  # A line has 20 pixels.
+
+
+def test_an_error_has_more_room_than_the_whole_name_of_its_worker(visit):
+    job = make_job("failed", attempts=1)
+    attempt = make_attempt(job, worker=f"{POD}:1:4c1d9e2a:17:80b3f6d1/1", message="The recipient was refused.")
     page = visit(viewport={"width": 1280, "height": 720})
 
-    for name in ("Overview", "Tasks"):
-        page.goto(MAIN_PAGES[name])
-        overflows = page.locator(".pgqueue-module").evaluate_all("all => all.map(e => e.scrollWidth - e.clientWidth)")
-        assert set(overflows) == {0}, name
+    page.goto(page_of(job))
 
-    rows = page.locator(".pgqueue-tasks tbody tr").all()
-    assert max(row.bounding_box()["height"] for row in rows) < 3 * 20  # A line has 20 pixels.
+    error, worker = (page.get_by_role("cell", name=text) for text in (attempt.message, attempt.worker))
+    assert error.bounding_box()["width"] > 1.5 * worker.bounding_box()["width"]
+    assert worker.evaluate_all(OVERFLOWS) == [0]
 
 
 def test_schedule_names_break_only_between_their_parts(visit):

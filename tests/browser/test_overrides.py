@@ -20,7 +20,7 @@ def test_an_operator_pauses_and_resumes_the_flooding_customer_on_a_phone(visit, 
     other = sync.enqueue("other", NO_BARRIER)
     page = visit("view_job", "pause_queue", viewport={"width": 375, "height": 812})
     page.goto(f"{LIST}tasks/")
-    page.locator("[data-label=Limited] a").click()
+    page.locator(".pgqueue-limited a").click()
     page.get_by_text("flood").first.wait_for()
 
     page.get_by_role("link", name="Concurrency groups").click()

@@ -127,7 +127,7 @@ def test_pages_fit_phone_and_have_no_axe_violations(visit, screenshot, color_sch
     make_jobs(3, "running")
     page = visit(viewport=PHONE, color_scheme=color_scheme)
     addresses = [OVERVIEW, LIST, f"{LIST}?status=running", f"{LIST}dead-letters/", page_of(dead_letter)]
-    addresses += [f"{LIST}tasks/", f"{OVERVIEW}worker/{Worker.objects.first().pk}/change/"]
+    addresses += [f"{LIST}tasks/", f"{OVERVIEW}worker/", f"{OVERVIEW}worker/{Worker.objects.first().pk}/change/"]
 
     widths, found = {}, {}
     for address in addresses:
@@ -184,9 +184,11 @@ def test_slowest_and_most_failing_task_are_found_from_the_job_list(visit, screen
     first_row = page.locator(".pgqueue-tasks tbody tr").first
 
     page.get_by_role("link", name="Tasks", exact=True).click()
+    page.get_by_text("Sort by:").click()
     page.get_by_role("link", name="p95 run").click()
     expect(first_row).to_contain_text("export_orders")
-    screenshot(page, "tasks", 704)
+    screenshot(page, "tasks", 664)
+    page.get_by_text("Sort by:").click()
     page.get_by_role("link", name="Failure rate").click()
     expect(first_row).to_contain_text("sync_stock")
     page.get_by_role("row", name="send_receipt").get_by_role("link", name="Dead letters").click()

@@ -24,7 +24,7 @@ from tests.support.schedules import SchedulingWorker
 PACKAGES = ("django-unfold", "django-jazzmin==4.*", "django-grappelli==5.*", "djangocms-admin-style", "django-daisy")
 APP = "/admin/django_pgqueue/"
 WIDTH, PHONE_WIDTH = 1440, 390
-PHONE_PAGES = ("jobs", "failed-jobs", "confirm")
+PHONE_PAGES = ("jobs", "failed-jobs", "confirm", "workers")
 TITLES = {"overview": "Overview", "confirm": "Requeue jobs", "dead-letters": "Dead letters", "tasks": "Tasks"}
 CLIPPED_BUTTONS = """
 [...document.querySelectorAll(".pgqueue-button")]

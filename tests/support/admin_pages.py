@@ -215,6 +215,7 @@ def task_rows(page):
     rows = {}
     for row in re.findall(r"<tr.*?</tr>", body, re.S):
         task, *_, trend = map(without_tags, re.findall(r"<t[hd].*?</t[hd]>", row, re.S))
-        numbers = {label: without_tags(text) for label, text in re.findall(r'data-label="(.*?)".*?>(.*?)</div>', row)}
+        found = re.findall(r'class="pgqueue-[^>]* title="(.*?)">(.*?)</(?:div|small)>', row)
+        numbers = {label: without_tags(text) for label, text in found}
         rows[task.split()[0]] = {"Task": task, **numbers, "Trend": trend}
     return rows

@@ -1,7 +1,7 @@
 """The Tasks page: each task's backlog, how often it ran and failed, and how long its jobs waited and ran."""
 
-from collections import Counter
-from collections.abc import Callable
+from collections import Counter, defaultdict
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 from urllib.parse import urlencode
 
@@ -11,7 +11,7 @@ from django.http import HttpRequest, HttpResponse
 from django.template.response import TemplateResponse
 from django.utils.formats import number_format
 from django.utils.safestring import SafeString
-from django.utils.translation import gettext, pgettext_lazy
+from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
 from django_pgqueue import registry
@@ -33,7 +33,6 @@ from . import paused_tasks
 DEFAULT_PERIOD = "day"
 DEFAULT_ORDER = "-attempts"
 SHOWN_TASKS = 200
-RARE = ("expired", "cancelled")  # columns that are left out if they are empty
 TREND_PARTS = {"hour": 20, "day": 24, "week": 28}  # each divides the period's time steps evenly
 
 
@@ -66,23 +65,22 @@ COLUMNS = {
 }
 
 
-class Pair(NamedTuple):
-    """Two numbers that share a column, one above the other. Below a *title*, they have the SHORT_LABELS."""
+class Note(NamedTuple):
+    """A number without a heading. It is shown in the *column* of another, and its *text* says what it is."""
 
-    names: tuple[str, str]
-    title: Any = ""
+    column: str
+    text: Any
 
 
-PAIRS = (
-    Pair(("due", "limited")),
-    Pair(("retrying", "running")),
-    Pair(("attempts", "failure_rate")),
-    Pair(RARE),
-    Pair(("wait_median", "wait_p95"), pgettext_lazy("duration", "Wait")),
-    Pair(("run_median", "run_p95"), pgettext_lazy("duration", "Run")),
-)
-PAIR_OF = {name: pair for pair in PAIRS for name in pair.names}
-SHORT_LABELS = {"wait_median": _("median"), "wait_p95": "p95", "run_median": _("median"), "run_p95": "p95"}
+NOTES = {
+    "limited": Note("due", _("%(count)s limited")),
+    "retrying": Note("due", _("%(count)s retrying")),
+    "failure_rate": Note("attempts", _("%(count)s failed")),
+    "expired": Note("failed", _("%(count)s expired")),
+    "cancelled": Note("failed", _("%(count)s cancelled")),
+    "wait_p95": Note("wait_median", "p95 %(count)s"),
+    "run_p95": Note("run_median", "p95 %(count)s"),
+}
 
 
 class Heading(NamedTuple):
@@ -91,9 +89,7 @@ class Heading(NamedTuple):
     label: Any
     query: str
     sort: str
-    short_label: Any
-    column: Pair | str
-    column_title: Any
+    is_note: bool
 
 
 class Cell(NamedTuple):
@@ -102,10 +98,11 @@ class Cell(NamedTuple):
     text: str
     is_zero: bool
     query: str = ""  # of the job list
+    notes: Sequence["Cell"] = ()
 
     @property
-    def column(self) -> Pair | str:
-        return PAIR_OF.get(self.name, self.name)
+    def is_note(self) -> bool:
+        return self.name in NOTES
 
 
 class TaskRow(NamedTuple):
@@ -148,7 +145,6 @@ def view(model_admin: ReadOnlyAdmin, request: HttpRequest) -> HttpResponse:
         if not is_lock_conflict(error):
             raise
         tasks, backlog, context["problem"] = [], Backlog(Counter(), []), locked_tables(model_admin.database)
-    columns = [name for name in COLUMNS if name not in RARE or any(getattr(task.counts, name) for task in tasks)]
     tasks, unfinished = _sorted(tasks, backlog, order), backlog.task_paths
     # A task that fills the queue may have no attempts yet, and would then be cut off.
     shown = tasks[:SHOWN_TASKS] + [task for task in tasks[SHOWN_TASKS:] if task.task_path in unfinished][:SHOWN_TASKS]
@@ -157,8 +153,8 @@ def view(model_admin: ReadOnlyAdmin, request: HttpRequest) -> HttpResponse:
             (TimeFilter.periods[name].label, urlencode({"since": name, "o": order}), name == since)
             for name in TREND_PARTS
         ],
-        "headings": [_heading(name, since, order) for name in ("task", *BACKLOG_LABELS, *columns)],
-        "tasks": [_row(task, backlog, columns) for task in shown],
+        "headings": [_heading(name, since, order) for name in ("task", *BACKLOG_LABELS, *COLUMNS)],
+        "tasks": [_row(task, backlog) for task in shown],
         "is_truncated": len(tasks) > len(shown),
         "has_lower_bounds": bool(backlog.lower_bounds),
     }
@@ -172,9 +168,7 @@ def _heading(name: str, since: str, order: str) -> Heading:
         label=gettext("Task") if name == "task" else BACKLOG_LABELS.get(name) or COLUMNS[name].label,
         query=urlencode({"since": since, "o": second if order == first else first}),
         sort={name: "ascending", f"-{name}": "descending"}.get(order, ""),
-        short_label=SHORT_LABELS.get(name),
-        column=PAIR_OF.get(name, name),
-        column_title=PAIR_OF[name].title if name in PAIR_OF else "",
+        is_note=name in NOTES,
     )
 
 
@@ -187,20 +181,30 @@ def _sorted(tasks: list[TaskSummary], backlog: Backlog, order: str) -> list[Task
     return sorted(tasks, key=lambda task: COLUMNS[name].value(task.counts) or 0, reverse=is_descending)
 
 
-def _row(task: TaskSummary, backlog: Backlog, columns: list[str]) -> TaskRow:
+def _row(task: TaskSummary, backlog: Backlog) -> TaskRow:
     cells = []
     for state, count in backlog.of(task.task_path).items():
         may_have_jobs = (count or state in backlog.lower_bounds) and task.task_path != OTHERS
         query = urlencode({"task": exact_name(task.task_path), "status": state}) if may_have_jobs else ""
         cells.append(Cell(state, BACKLOG_LABELS[state], format_count(count), is_zero=not count, query=query))
-    for name in columns:
-        column = COLUMNS[name]
+    for name, column in COLUMNS.items():
         value = column.value(task.counts)
         text = "\N{EN DASH}" if value is None else column.format(value)
         cells.append(Cell(name, column.label, text, is_zero=not value))
     query = "" if task.task_path == OTHERS else urlencode({"task": exact_name(task.task_path)})
     name = registry.name_of(task.task_path)
-    return TaskRow(name, task.task_path, query, task.counts.failed > 0, cells, _trend(task.trend))
+    return TaskRow(name, task.task_path, query, task.counts.failed > 0, _with_notes(cells), _trend(task.trend))
+
+
+def _with_notes(cells: list[Cell]) -> list[Cell]:
+    """Return all *cells*, each with the notes of its column. A project's own template expects one for each heading."""
+    notes = defaultdict(list)
+    for cell in cells:
+        # A zero with a link is a lower bound, so there may be such jobs.
+        if cell.is_note and (cell.query or not cell.is_zero):
+            note = NOTES[cell.name]
+            notes[note.column].append(cell._replace(text=note.text % {"count": cell.text}))
+    return [cell._replace(notes=notes[cell.name]) for cell in cells]
 
 
 def _trend(parts: list[Counts]) -> SafeString:

@@ -71,7 +71,7 @@ def of(hour: Stats, slots: int, list_url: Callable[..., str]) -> list[Number]:
             status="limited",
         ),
         # These count past attempts, whose jobs may have been requeued or deleted since. No list matches them.
-        number(gettext("Done, 1 h"), total("done"), gettext("%(count)s per min") % {"count": rate}),
+        number(gettext("Done, 1 h"), total("done"), gettext("average %(count)s per min") % {"count": rate}),
         number(gettext("Failed, 1 h"), total("failed"), ", ".join(filter(None, unsuccessful)), "bad"),
         number(
             gettext("Dead letters"),

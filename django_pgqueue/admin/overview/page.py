@@ -8,6 +8,7 @@ If the tables are locked, for example by a migration, each section waits at most
 session that holds the lock and shows the sections that could be read.
 """
 
+from collections import Counter
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple, cast
 from urllib.parse import urlencode
@@ -27,7 +28,7 @@ from django_pgqueue.admin.action_labels import REQUEUE
 from django_pgqueue.admin.action_names import for_failed_jobs, list_actions
 from django_pgqueue.admin.actions import JobActionsAdmin
 from django_pgqueue.admin.readonly import ReadOnlyAdmin, missing_migrations_message, unsupported_database_message
-from django_pgqueue.admin.rendering import worker_state
+from django_pgqueue.admin.rendering import worker_load, worker_state
 from django_pgqueue.admin.rendering.display import copyable
 from django_pgqueue.core.formatting import format_count, format_duration
 from django_pgqueue.core.queue_lists import describe_queues
@@ -90,7 +91,7 @@ class WorkerRow(NamedTuple):
     state: worker_state.State
     queues: str
     slots: int
-    busy: int
+    busy: int | str
     jobs: list[worker_state.RunningJob]
 
 
@@ -259,10 +260,12 @@ class Overview:
         return key_numbers.of(self.stats.hour, slots, self._job_list_url)
 
     def hour(self) -> Period | None:
-        return None if self.stats is None else period(gettext("Last hour"), self.stats.hour.times)
+        peak_text = gettext("up to %(count)s per min")
+        return None if self.stats is None else period(gettext("Last hour"), self.stats.hour.times, peak_text)
 
     def day(self) -> Period | None:
-        return None if self.stats is None else period(gettext("Last 24 hours"), self.stats.day)
+        peak_text = gettext("up to %(count)s per 15 min")
+        return None if self.stats is None else period(gettext("Last 24 hours"), self.stats.day, peak_text)
 
     # Workers
 
@@ -277,17 +280,26 @@ class Overview:
         return None if found is None else list(self._with_jobs(*found))
 
     def _with_jobs(self, workers: list[Any], running: dict[str, list[Any]]) -> Iterator[WorkerRow]:
+        counts = self._job_counts(running)
         for worker in workers:
             jobs = running.get(worker.name, [])
+            count = None if counts is None else counts[worker.name]
             yield WorkerRow(
                 name=worker.name,
                 url=self._url("django_pgqueue_worker_change", args=[worker.pk]),
-                state=worker_state.state_of(worker, has_jobs=bool(jobs)),
+                state=worker_state.state_of(worker, has_jobs=count != 0),
                 queues=describe_queues(worker),
                 slots=worker.concurrency,
-                busy=min(len(jobs), worker.concurrency),
+                busy=worker_load.busy_slots(worker, count),
                 jobs=[worker_state.describe(job, self._site.name) for job in jobs[:SHOWN_JOBS]],
             )
+
+    def _job_counts(self, running: dict[str, list[Any]]) -> Counter[str] | None:
+        """Like `count_running`, but without a query if *running* has all the jobs."""
+        counts = Counter({name: len(jobs) for name, jobs in running.items()})
+        if not self.can_view_jobs or counts.total() == worker_state.READ_JOBS:
+            return worker_load.count_running(self._database)
+        return None if self._is_locked else counts
 
     # URLs
 

@@ -22,11 +22,17 @@ from django_pgqueue.models.stats import QUARTER, BriefReader, TimeStats, read
 
 
 class Strip(NamedTuple):
-    """One bar chart with its caption."""
+    """One bar chart with its caption. *peak* describes the highest bar, which gives the chart its scale."""
 
     label: str
-    summary: str
+    total: str
+    peak: str
     svg: SafeString
+
+    @property
+    def summary(self) -> str:
+        """For a project's own template."""
+        return self.total or self.peak
 
 
 class Period(NamedTuple):
@@ -61,7 +67,8 @@ def _sum(times: Sequence[TimeStats]) -> TimeStats:
     return TimeStats(times[0].at, *(getattr(total, name) for name in TimeStats._fields[1:]))
 
 
-def period(title: str, times: Sequence[TimeStats]) -> Period:
+def period(title: str, times: Sequence[TimeStats], peak_text: str) -> Period:
+    """Return the charts of *times*. *peak_text* describes the highest ``%(count)s`` of a chart, with its unit."""
     hours = [f"{to_local_time(time.at):%H:%M}" for time in times]
     waited = [
         charts.Bar(0, "") if (mean := time.waited.mean) is None else charts.Bar(mean, format_duration(mean))
@@ -71,21 +78,29 @@ def period(title: str, times: Sequence[TimeStats]) -> Period:
         [charts.Bar(count, format_count(count)) for count in map(attrgetter(name), times)]
         for name in ("done", "failed", "expired", "cancelled")
     )
-    longest = max(waited)
-    series = [("done", gettext("Done"), _total(done), done), ("failed", gettext("Failed"), _total(failed), failed)]
+    series = [("done", gettext("Done"), done), ("failed", gettext("Failed"), failed)]
     if any(time.expired for time in times):
-        series.append(("expired", gettext("Expired"), _total(expired), expired))
+        series.append(("expired", gettext("Expired"), expired))
     if any(time.cancelled for time in times):
-        series.append(("expired", gettext("Cancelled"), _total(cancelled), cancelled))
-    summary = gettext("up to %(time)s") % {"time": longest.text} if longest.value else ""
-    series.append(("waited", gettext("Average wait"), summary, waited))
+        series.append(("expired", gettext("Cancelled"), cancelled))
+    strips = [
+        Strip(label, _total(bars), _peak(bars, peak_text), charts.strip(kind, hours, bars))
+        for kind, label, bars in series
+    ]
+    longest = max(waited)
+    peak = gettext("up to %(time)s") % {"time": longest.text} if longest.value else ""
     return Period(
         title=title,
-        strips=[Strip(label, summary, charts.strip(kind, hours, bars)) for kind, label, summary, bars in series],
+        strips=[*strips, Strip(gettext("Average wait"), "", peak, charts.strip("waited", hours, waited))],
         ticks=[hours[0], hours[len(hours) // 2], hours[-1]],
-        rows=charts.rows(hours, *(bars for *_, bars in series)),
+        rows=charts.rows(hours, *(bars for *_, bars in series), waited),
     )
 
 
 def _total(bars: Sequence[charts.Bar]) -> str:
     return format_count(int(sum(bar.value for bar in bars)))
+
+
+def _peak(bars: Sequence[charts.Bar], text: str) -> str:
+    highest = max(bars)
+    return text % {"count": highest.text} if highest.value else ""

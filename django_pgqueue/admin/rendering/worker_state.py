@@ -4,6 +4,7 @@ from collections import defaultdict
 from typing import Any, NamedTuple
 
 from django.urls import reverse
+from django.utils.html import format_html
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext
 
@@ -11,25 +12,28 @@ from django_pgqueue import registry
 from django_pgqueue.core.formatting import format_duration
 from django_pgqueue.core.queues import worker_name_from_owner
 from django_pgqueue.core.states import Status
+from django_pgqueue.db.workers import SILENT_AFTER_SECONDS
 from django_pgqueue.functions import ClockTimestamp
 from django_pgqueue.models import Job, Worker
 
-from .display import badge
+from .display import badge, seconds_between
 
 READ_JOBS = 2_000
 
 
 class State(NamedTuple):
-    """A worker's state. *style* is a CSS class."""
+    """A worker's state. *style* is a CSS class. *stall* describes a stalled control loop, if there is one."""
 
     label: str
     style: str
     explanation: str
     is_active: bool = False
+    stall: str = ""
 
     @property
     def badge(self) -> SafeString:
-        return badge(self.style, self.label)
+        state = badge(self.style, self.label)
+        return format_html("{} {}", state, badge("failed", self.stall)) if self.stall else state
 
 
 class RunningJob(NamedTuple):
@@ -40,6 +44,18 @@ class RunningJob(NamedTuple):
 
 
 def state_of(worker: Worker, *, has_jobs: bool) -> State:
+    state = _reported_state(worker, has_jobs=has_jobs)
+    if worker.is_alive and (seconds := _seconds_since_loop(worker)) > SILENT_AFTER_SECONDS:
+        time = format_duration(seconds)
+        explanation = gettext("A control loop of worker %(worker)s has been stalled for %(time)s.")
+        return state._replace(
+            stall=gettext("loop stalled for %(time)s") % {"time": time},
+            explanation=explanation % {"worker": worker.name, "time": time},
+        )
+    return state
+
+
+def _reported_state(worker: Worker, *, has_jobs: bool) -> State:
     match worker.state(has_jobs=has_jobs):
         case "unresponsive" if worker.silence.total_seconds() < 0:
             explanation = gettext("The database clock was set back, and the worker has not reported since.")
@@ -60,6 +76,13 @@ def state_of(worker: Worker, *, has_jobs: bool) -> State:
     else:
         explanation = gettext("The worker runs an earlier release and cannot be drained.")
     return State(gettext("active"), "done", explanation, is_active=True)
+
+
+def _seconds_since_loop(worker: Worker) -> float:
+    if worker.turned_at is None:
+        return 0
+    silence = worker.silence.total_seconds() if hasattr(worker, "silence") else 0  # A project's queryset may lack it.
+    return seconds_between(worker.turned_at, worker.seen_at) + silence
 
 
 def running_jobs(database: str, worker_name: str | None = None) -> dict[str, list[Any]]:

@@ -90,8 +90,9 @@ def admin():
     from django.test import Client
     from django.urls import path
 
-    from django_pgqueue.models import Job
+    from django_pgqueue.models import Job, Worker
 
+    Worker.objects.create(name="web-1", hostname="web-1", process_id=1, queues="*", concurrency=4)
     urlpatterns.append(path("", site.urls))
     client = Client()
     client.force_login(User.objects.create_superuser("admin"))
