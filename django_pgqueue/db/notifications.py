@@ -83,8 +83,18 @@ SELECT is_ours, key,
   FROM lead, unnest(%(keys)s::int[]) AS key
 """
 
+_LOCK_SQL = f"SELECT pg_advisory_lock({TABLE}, {{key}})"
+# During a long transaction, most waits time out or are cancelled. Catching those errors keeps them out of the server's
+# log. A session-level lock outlives the block.
+_QUIET_LOCK_SQL = f"""
+DO $$ BEGIN
+    PERFORM pg_advisory_lock({TABLE}, {{key}});
+EXCEPTION WHEN lock_not_available OR query_canceled THEN
+    NULL;
+END $$"""
 # The awaited enqueues didn't notify, and their jobs may be for a worker whose queues only share this lock.
-WAIT_SQL = f"SELECT pg_advisory_lock({TABLE}, {{key}}), pg_notify('{HANDOVER_CHANNEL}', '')"
+_GRANTED_SQL = f"SELECT pg_notify('{HANDOVER_CHANNEL}', '') WHERE pg_try_advisory_lock({TABLE}, {{key}})"
+MAY_CATCH_SQL = "SELECT has_language_privilege('plpgsql', 'USAGE')"
 
 # Unlock before notifying, so that the notified workers find the locks free.
 RELEASE_SQL = """
@@ -107,6 +117,13 @@ SELECT pid, backend_start
 
 TERMINATE_SQL = """
 SELECT pg_terminate_backend(pid, 1000)
+  FROM pg_stat_activity
+ WHERE pid = %(pid)s
+   AND backend_start = %(backend_start)s
+"""
+
+CANCEL_SQL = """
+SELECT pg_cancel_backend(pid)
   FROM pg_stat_activity
  WHERE pid = %(pid)s
    AND backend_start = %(backend_start)s
@@ -159,6 +176,18 @@ def end_session(connection: Connection, session: tuple[int, datetime]) -> None:
     """Terminate *session*, as returned by `prepare`, if it still exists. This releases its locks."""
     pid, backend_start = session
     _fetch_as_login_role(connection, TERMINATE_SQL, {"pid": pid, "backend_start": backend_start})
+
+
+def wait_sql(connection: Connection) -> str:
+    """Return the statements that wait for the lock ``{key}`` on *connection*. They return a row if it is granted."""
+    [(may_catch,)] = fetch(connection, MAY_CATCH_SQL, {})
+    return f"{_QUIET_LOCK_SQL if may_catch else _LOCK_SQL}; {_GRANTED_SQL}"
+
+
+def cancel_wait(connection: Connection, session: tuple[int, datetime]) -> None:
+    """Cancel the current statement of *session*, as returned by `prepare`."""
+    pid, backend_start = session
+    _fetch_as_login_role(connection, CANCEL_SQL, {"pid": pid, "backend_start": backend_start})
 
 
 def try_locks(connection: Connection, leads: bool, lead_key: int, keys: Sequence[int]) -> LockResult:

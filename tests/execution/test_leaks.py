@@ -239,6 +239,6 @@ def count_backends():
         cursor.execute(
             "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database()"
             " AND pid <> pg_backend_pid() AND backend_type = 'client backend'"
-            " AND query NOT LIKE 'SELECT pg_advisory_lock(%%' AND query NOT LIKE '%%unlock_all%%'"
+            " AND query NOT LIKE '%%pg_advisory_lock(%%' AND query NOT LIKE '%%unlock_all%%'"
         )
         return cursor.fetchone()[0]

@@ -340,7 +340,7 @@ def _backends(application_name):
     return here(
         "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()"
         " AND backend_type = 'client backend' AND application_name LIKE %s"
-        " AND query NOT LIKE 'SELECT pg_advisory_lock(%%' AND query NOT LIKE 'SELECT 1 FROM django_pgqueue_job%%'",
+        " AND query NOT LIKE '%%pg_advisory_lock(%%' AND query NOT LIKE 'SELECT 1 FROM django_pgqueue_job%%'",
         [application_name],
     )[0][0]
 

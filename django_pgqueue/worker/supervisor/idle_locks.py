@@ -33,6 +33,7 @@ MAX_NAMED_QUEUES = 8  # a worker that serves more takes the lock for all queues
 WAIT_SECONDS = 1.0  # per wait for a lock; the snapshot of a longer wait would hold back vacuum
 RESPONSE_SECONDS = 10.0  # additional time for the server's response to arrive
 RETRY_SECONDS = 2.2
+CANCEL_AGAIN_SECONDS = 0.1  # the server ignores a cancellation that arrives before the statement
 
 
 class IdleLocks:
@@ -51,11 +52,12 @@ class IdleLocks:
         self._listening: WatchedConnection | None = None
         self._waiter = waiter
         self._waiting: WatchedConnection | None = None  # set while *waiter* is connected
-        self._lost_sessions: list[tuple[int, datetime]] = []
+        self._sessions: list[tuple[int, datetime]] = []  # the listener's and then the waiter's, even after `close`
         self._table = 0
         self._keys: Sequence[int] = ()
         self._held: set[int] = set()
         self._awaited_key = 0
+        self._wait_sql = ""
 
     @property
     def are_complete(self) -> bool:
@@ -71,10 +73,10 @@ class IdleLocks:
         """Start with no locks. *connection* must already be listening: enqueues that find a lock taken rely on that."""
         self._listening = connection
         # The server may not have noticed that our previous sessions are gone, in which case they still hold locks.
-        while self._lost_sessions:
-            notifications.end_session(connection, self._lost_sessions[-1])
-            self._lost_sessions.pop()
-        self._lost_sessions.append(notifications.prepare(connection))
+        while self._sessions:
+            notifications.end_session(connection, self._sessions[-1])
+            self._sessions.pop()
+        self._sessions.append(notifications.prepare(connection))
         self._table = notifications.table_of(connection)
         names = self._queues.names_to_scan
         are_few = names is not None and len(names) <= MAX_NAMED_QUEUES
@@ -144,21 +146,24 @@ class IdleLocks:
     def _start_wait(self, key: int) -> None:
         if self._waiting is None:
             self._waiting = self._waiter.connection
-            self._lost_sessions.append(notifications.prepare(self._waiting))
+            self._sessions.append(notifications.prepare(self._waiting))
             execute(self._waiting, f"SET lock_timeout = '{WAIT_SECONDS:g}s'")
-        self._waiting.pgconn.send_query(notifications.WAIT_SQL.format(key=key).encode())
+            self._wait_sql = notifications.wait_sql(self._waiting)
+        self._waiting.pgconn.send_query(self._wait_sql.format(key=key).encode())
         self._waiting.pgconn.flush()
         self._awaited_key = key
         self.waiting_since = clock.now()
 
     def _cancel_wait(self) -> None:
         assert self._waiting is not None
-        # Before libpq 17, canceling has no timeout and blocks all threads, including the one that renews leases. With
-        # those versions, let the server end the wait after WAIT_SECONDS.
-        if psycopg.capabilities.has_cancel_safe():
-            self._waiting.cancel_safe(timeout=RESPONSE_SECONDS)
+        assert self._listening is not None
         while self.waiting_since:
-            wait_until_ready(self.descriptors, max(self.wait_deadline - clock.now(), 0.0))
+            if psycopg.capabilities.has_cancel_safe():
+                self._waiting.cancel_safe(timeout=RESPONSE_SECONDS)
+            else:
+                # Before libpq 17, cancel() has no timeout and blocks all threads, including the one that renews leases.
+                notifications.cancel_wait(self._listening, self._sessions[-1])
+            wait_until_ready(self.descriptors, CANCEL_AGAIN_SECONDS)
             self.poll_wait()
 
     def _end_wait(self) -> bool:
@@ -176,8 +181,8 @@ def _is_granted(connection: WatchedConnection) -> bool:
     """Read the result of a lock wait. Raise any error other than a lock conflict."""
     is_granted = False
     while (result := connection.pgconn.get_result()) is not None:
-        if result.status == ExecStatus.TUPLES_OK:
-            is_granted = True
+        if result.status in (ExecStatus.COMMAND_OK, ExecStatus.TUPLES_OK):
+            is_granted = result.ntuples > 0
         else:
             state = result.error_field(DiagnosticField.SQLSTATE) or b""
             error = psycopg.errors.lookup(state.decode()) if state else psycopg.OperationalError

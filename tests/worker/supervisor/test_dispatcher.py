@@ -16,6 +16,7 @@ import pytest
 from django.db import DatabaseError, connections, transaction
 from django.utils import timezone
 
+from django_pgqueue.db import notifications
 from django_pgqueue.db.base import CHANNEL
 from django_pgqueue.db.client.connection import Session
 from django_pgqueue.db.controls import actions
@@ -30,6 +31,7 @@ from tests.support.dispatchers import NOW, Worker, in_flight
 from tests.support.helpers import (
     PATIENCE_SECONDS,
     InThread,
+    actor,
     backend,
     claim_jobs,
     enqueue,
@@ -265,7 +267,8 @@ class TestHandover:
         assert not leader.dispatcher.locks.leader_since
 
     def test_leader_can_hand_over_during_a_lock_wait(self, worker, monkeypatch, libpq):
-        monkeypatch.setattr(idle_locks, "WAIT_SECONDS", 0.2)
+        monkeypatch.setattr(idle_locks, "WAIT_SECONDS", 600.0)
+        monkeypatch.setattr(idle_locks.IdleLocks, "wait_deadline", time.monotonic() + PATIENCE_SECONDS)
         leader = worker().idles()
         with in_flight():
             wait_until(lambda: leader.run_once() is not None and leader.dispatcher.locks.waiting_since, "it to wait")
@@ -274,6 +277,26 @@ class TestHandover:
 
         assert not leader.dispatcher.locks.waiting_since
         assert advisory_locks() == 0
+
+    @pytest.mark.parametrize("timeout", ["lock_timeout", "statement_timeout"])
+    def test_a_lock_wait_that_ends_early_is_no_error_for_the_server_to_log(self, timeout):
+        with in_flight(), actor() as waiter:
+            statements = notifications.wait_sql(waiter).format(key=notifications.ANY_KEY)
+            waiter.execute(f"SET {timeout} = '100ms'")
+
+            cursor = waiter.execute(statements)
+
+            assert cursor.nextset()
+            assert cursor.fetchall() == []
+
+    def test_a_role_that_may_not_use_plpgsql_can_wait_for_a_lock(self):
+        with actor() as waiter, waiter.transaction(force_rollback=True):
+            waiter.execute("REVOKE USAGE ON LANGUAGE plpgsql FROM PUBLIC; SET LOCAL ROLE pg_read_all_data")
+
+            cursor = waiter.execute(notifications.wait_sql(waiter).format(key=notifications.ANY_KEY))
+
+            assert cursor.nextset()
+            assert len(cursor.fetchall()) == 1
 
 
 class TestSeveralWorkers:
