@@ -239,6 +239,9 @@ class DatabaseFault(Enum):
     READ_ONLY = auto()
 
 
+KEEP_PLACE = float("-inf")  # as the delay of an unstarted `Released` job, leaves its due time unchanged
+
+
 @dataclass(frozen=True, slots=True)
 class Released:
     """

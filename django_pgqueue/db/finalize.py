@@ -23,6 +23,7 @@ from typing import Any, NamedTuple
 
 from django_pgqueue.core.errors import get_class_path
 from django_pgqueue.core.outcomes import (
+    KEEP_PLACE,
     Cancelled,
     Claim,
     ErrorRecord,
@@ -481,7 +482,8 @@ POSTPONE_SQL = _RELEASE_SQL.format(
 
 
 def _release(connection: Connection, outcomes: list[Released]) -> Outcomes:
-    delay, reason = outcomes[0].delay_seconds, text_for(connection)(outcomes[0].reason[:MAX_LAST_ERROR_CHARS])
+    delay = None if outcomes[0].delay_seconds == KEEP_PLACE else outcomes[0].delay_seconds  # GREATEST ignores NULL.
+    reason = text_for(connection)(outcomes[0].reason[:MAX_LAST_ERROR_CHARS])
     parameters = {**_claims(outcomes), "delay": delay, "reason": reason, "was_called": outcomes[0].was_called}
     return _change_each(connection, RELEASE_SQL, parameters, outcomes)
 

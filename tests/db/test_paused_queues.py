@@ -8,7 +8,6 @@ from django_pgqueue.compat import task_backends
 from django_pgqueue.db.controls import paused_queues
 from django_pgqueue.models import Job, Pause
 from django_pgqueue.monitoring import health
-from django_pgqueue.worker.child import in_flight
 from django_pgqueue.worker.ipc.protocol import RefreshPauses
 from tests.support.app.models import Mark
 from tests.support.helpers import enqueue, enqueue_jobs, here, new_job, wait_until
@@ -70,7 +69,6 @@ def test_running_jobs_continue_and_unstarted_ones_are_released(start_worker, tmp
 
 
 def test_prefetched_jobs_are_released_immediately(make_driver, monkeypatch):
-    monkeypatch.setattr(in_flight, "STALE_SECONDS", 1_000.0)
     driver = make_driver()
     driver.expect_short_jobs()
     enqueue_jobs(20)

@@ -23,7 +23,7 @@ from django_pgqueue.messaging import broker, publishing
 from django_pgqueue.migrations import _locking
 from django_pgqueue.models import calls, search, slices
 from django_pgqueue.worker import quarantine
-from django_pgqueue.worker.child import in_flight, lifecycle
+from django_pgqueue.worker.child import lifecycle
 from django_pgqueue.worker.child.startup import imports
 from django_pgqueue.worker.claiming import prefetch
 from django_pgqueue.worker.ipc import fork_server
@@ -125,7 +125,7 @@ VALUES = [
     [LEASE_SECONDS / 6],
     [recovery.CONFIRM_SECONDS],
     [recovery_delay()],
-    [in_flight.STALE_SECONDS],
+    [prefetch.STALL_SECONDS, prefetch.MAX_WAIT_SECONDS],
     [quarantine.FIRST_PAUSE_SECONDS, quarantine.LONGEST_PAUSE_SECONDS],
     [MAX_PROBE_INTERVAL_SECONDS],
     [reconnect.FIRST_PAUSE_SECONDS, reconnect.LONGEST_PAUSE_SECONDS],

@@ -20,7 +20,7 @@ from django_pgqueue.worker.child.lifecycle import Child
 from django_pgqueue.worker.child.limit_updater import LimitUpdater
 from django_pgqueue.worker.claiming.claimer import Claimer
 from django_pgqueue.worker.claiming.owner_names import OwnerNames
-from django_pgqueue.worker.config import max_claims
+from django_pgqueue.worker.config import MAX_BUFFERED, max_claims
 from django_pgqueue.worker.ipc.claim_table import ClaimTable
 from django_pgqueue.worker.ipc.protocol import WAKE, ClaimsLost
 from django_pgqueue.worker.slots.job import InFlightJob
@@ -141,17 +141,17 @@ class LoopDriver:
         """Mark the next job as started. *interrupt* is called when its task should be interrupted."""
         return self.slots.begin(interrupt).claim
 
-    def end_task(self, claim: Claim) -> None:
-        """Make a job from `begin_task` succeed."""
-        self._end(next(job for job in self.slots.running() if job.claim == claim))
+    def end_task(self, claim: Claim, seconds: float = 0.0) -> None:
+        """Make a job from `begin_task` succeed after *seconds*."""
+        self._end(next(job for job in self.slots.running() if job.claim == claim), seconds=seconds)
 
     def interrupt_overdue(self) -> None:
         """Interrupt overdue tasks, as the interrupter thread would."""
         self.child._interrupter._interrupt_due()
 
     def expect_short_jobs(self) -> None:
-        """Make the loop assume that jobs take no time, so that it prefetches the maximum."""
-        self.prefetch.finished(500, 0.0)
+        """Make the loop assume that jobs take no time, so that it prefetches the maximum for a moment."""
+        self.prefetch.finished(MAX_BUFFERED, 0.0)
 
     def lose(self, claim: Claim) -> None:
         """Report *claim* as lost, as the supervisor would."""

@@ -8,8 +8,8 @@ from django.utils import timezone
 
 from django_pgqueue.models import Job, Worker
 from django_pgqueue.worker import threads
-from django_pgqueue.worker.child import loop
-from django_pgqueue.worker.child.in_flight import STALE_SECONDS
+from django_pgqueue.worker.claiming import prefetch
+from django_pgqueue.worker.claiming.prefetch import STALL_SECONDS
 from django_pgqueue.worker.ipc.protocol import IDLE, MORE_JOBS
 from django_pgqueue.worker.supervisor.children import Children
 from tests.support.app.tasks import add
@@ -75,7 +75,7 @@ class TestChild:
         driver.claim_table.set_vitals(follower_since=1.0)
         self.claim_new(driver, 4)
         running = begin_tasks(driver, 4)
-        driver.run_until(lambda: driver.claimer.idle_since)
+        driver.run_until(lambda: driver.claimer.found_none_at)
         job_id = enqueue()
 
         driver.end_task(running[0])
@@ -105,10 +105,10 @@ class TestChild:
         driver.expect_short_jobs()
         *_, waiting = self.claim_new(driver, 5)
         begin_tasks(driver, 4)
-        driver.clock.now += STALE_SECONDS * 0.6
+        driver.clock.now += STALL_SECONDS * 0.6
         self.claim_new(driver, 1)
 
-        driver.clock.now += STALE_SECONDS * 0.6
+        driver.clock.now += STALL_SECONDS * 0.6
         driver.run_once()
 
         assert row(waiting, "status", "attempts") == ("pending", 0)
@@ -117,12 +117,12 @@ class TestChild:
     def test_released_jobs_stay_ahead_of_those_that_arrived_meanwhile(
         self, driver, make_driver, monkeypatch, is_same_child
     ):
-        monkeypatch.setattr(loop, "BACKDATE_SECONDS", PATIENCE_SECONDS)  # The database's clock doesn't stand still.
+        monkeypatch.setattr(prefetch, "BACKDATE_SECONDS", PATIENCE_SECONDS)  # The database's clock keeps running.
         ids = self.claim_new(driver, 200)
         running = begin_tasks(driver, 4)
         enqueue()
         driver.claimer._throttle.may_scan = driver.claimer._throttle.must_scan = lambda: False  # as after slow scans
-        driver.clock.now += 2 * STALE_SECONDS
+        driver.clock.now += 2 * STALL_SECONDS
         driver.run_once()
 
         driver.end_task(running[0])
@@ -131,24 +131,20 @@ class TestChild:
 
         assert child.run_until(lambda: child.ids_in_flight - set(ids[:4])) == {ids[4]}
 
-    @pytest.mark.parametrize(
-        ("seconds", "has_backlog", "status"),
-        [(0.15, False, "pending"), (0.15, True, "running"), (0.001, False, "running")],
-        ids=["slower", "slower during a backlog", "as fast"],
-    )
-    def test_prefetched_jobs_do_not_wait_for_many_slower_ones(self, driver, seconds, has_backlog, status):
+    @pytest.mark.parametrize("has_backlog", [False, True])
+    def test_prefetched_jobs_do_not_wait_for_many_slower_ones(self, driver, has_backlog):
         *_, last = self.claim_new(driver, 50)
         begin_tasks(driver, 4)
         if has_backlog:
             enqueue()
 
-        for _ in range(3):
-            driver.finish(1, seconds=seconds)
+        for _ in range(4):
+            driver.finish(1, seconds=0.15)
             driver.run_once()
-            driver.clock.now += STALE_SECONDS * 0.6
+            driver.clock.now += STALL_SECONDS * 0.6
         driver.run_once()
 
-        assert row(last, "status") == (status,)
+        assert row(last, "status") == ("pending",)
 
 
 @pytest.mark.parametrize(("idle_since", "scans"), [(1.0, [0, 1]), (0.0, [1, 1])])

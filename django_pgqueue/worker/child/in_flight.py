@@ -6,7 +6,6 @@ reads the table after the child's death to learn which tasks had started.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
-from math import inf
 from operator import attrgetter
 
 from django_pgqueue.core import clock
@@ -17,8 +16,6 @@ from django_pgqueue.worker.ipc.claim_table import ClaimTable
 from django_pgqueue.worker.slots.job import InFlightJob, log_lost
 from django_pgqueue.worker.slots.slots import Slots
 
-STALE_SECONDS = 0.2  # prefetched jobs are released when the slots make no progress for this long
-
 
 class InFlightJobs:
     """The control loop's jobs in flight, which run in *slots*."""
@@ -28,7 +25,6 @@ class InFlightJobs:
         self._claim_table = claim_table
         self._jobs: dict[Claim, InFlightJob] = {}
         self.claims = self._jobs.keys()
-        self._progressed_at = inf  # when a job last finished, or jobs began to wait; infinite after a withdrawal
 
     def __iter__(self) -> Iterator[InFlightJob]:
         return iter(self._jobs.values())
@@ -53,13 +49,10 @@ class InFlightJobs:
             attempts = earlier.get(claim.job_id, ()) if earlier else ()
             self._jobs[claim] = job = InFlightJob(row, claim, attempts, self._claim_table.add(claim), lease_expires_at)
             jobs.append(job)
-        if not self._slots.has_waiting:  # New jobs must not postpone the release of those that already wait.
-            self._progressed_at = clock.now()
         self._slots.submit(jobs)
 
     def collect_finished(self) -> list[InFlightJob]:
         """Return the jobs that have finished since the last call. They stay in flight until they are removed."""
-        self._progressed_at = clock.now()
         finished = self._slots.finished
         return [finished.popleft() for _ in range(len(finished))]
 
@@ -70,20 +63,8 @@ class InFlightJobs:
             self._claim_table.remove(job.table_index)
         return job
 
-    # ---- prefetched jobs
-
-    @property
-    def stale_at(self) -> float:
-        """
-        The monotonic time at which to release the jobs that wait for a slot, or ``inf`` if there are none.
-
-        Another child may have a free slot for them.
-        """
-        return self._progressed_at + STALE_SECONDS if len(self._jobs) > self._slots.count else inf
-
     def withdraw_unstarted(self) -> list[InFlightJob]:
         """Withdraw the jobs that no slot has started, and return those that must be released."""
-        self._progressed_at = inf
         unstarted = self._slots.withdraw_waiting()
         for job in unstarted:
             if job.is_lost and job.row.lane is None:  # a grouped job must be released to free its capacity

@@ -343,7 +343,7 @@ class Child:
         # both.
         is_updating = self._limits.is_busy or bool(self._requests)
         # The supervisor's maintenance may still make jobs due.
-        is_idle = claimer.has_no_due_jobs and claimer.idle_since >= self._claim_table.vital("maintained_at")
+        is_idle = claimer.has_no_due_jobs and claimer.found_none_at >= self._claim_table.vital("maintained_at")
         return self.loop.is_drained or (is_idle and not is_updating)
 
     def _has_outlasted_grace(self) -> bool:

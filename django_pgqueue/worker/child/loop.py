@@ -3,7 +3,7 @@ A child's control loop: claim jobs, pass them to slots and finalize their outcom
 
 Each iteration writes the outcomes collected so far and claims the next jobs in one transaction. Batches form without a
 flush interval: an idle child writes an outcome immediately, and in a busy child the jobs that finish during one
-transaction are written by the next.
+transaction are written by the next. `Prefetch` decides how many jobs to hold, and when to release them.
 
 This is the path of every job. Features that only some jobs or workers use belong in `lifecycle`, which reaches the loop
 through its flags and `ControlLoop.call_at`. No step may take time in proportion to the number of jobs in flight.
@@ -26,16 +26,13 @@ from django_pgqueue.worker.slots.slots import Slots
 
 from .completion import CompletionHandler, OutcomeBuffer
 from .direct_listener import DirectListener
-from .in_flight import STALE_SECONDS, InFlightJobs
+from .in_flight import InFlightJobs
 from .login import LoginCheck
 from .supervisor_link import StatusReporter, WakePipe
 from .transaction import LoopTransaction, TransactionResult
 
 # While the slots have enough work, an outcome waits this long for others. A small batch costs as much as a large one.
 BATCH_WAIT_SECONDS = 0.02
-# A prefetched job that is released stays ahead of those that were enqueued this recently. Other children find it as
-# they find a late commit, so this must be less than the shortest lookback of a scan.
-BACKDATE_SECONDS = 0.5
 RECHECK_SECONDS = 0.1  # while something prevents claiming
 MAX_SLEEP_SECONDS = 10.0  # the supervisor must see that the loop is running
 
@@ -83,21 +80,26 @@ class ControlLoop:
             self._collect_finished()
         if self.slots.is_suspect:
             self.on_suspect()
-        if clock.now() > self.jobs.stale_at:
-            self._release_prefetched()
+        if clock.now() > self._release_at:
+            self.release_unstarted()
+            self.prefetch.stalled()
         if clock.now() >= self._retry_at:
             try:
                 if self._calls:
                     self._run_due_calls()
                 self._finalize_and_claim()
             except psycopg.Error as error:
-                self._retry_at = clock.now() + self.transaction.recover_from(error)
+                self._recover_from(error)
         has_room = self._claimable_count() > 0
         if not has_room and self.claimer.is_idle and self.takes_jobs:
             self.claimer.request_scan()  # It runs once there is room. Until then, new jobs may not wake this child.
         # Unless a new job would start here at once, it must be announced to another child or worker.
-        self.status.report(self.claimer.idle_since if has_room and self._may_claim else 0.0)
+        is_idle = has_room and self._may_claim and not self.claimer.has_backlog
+        self.status.report(self.claimer.found_none_at if is_idle else 0.0)
         return self._seconds_to_sleep(has_room=has_room)
+
+    def _recover_from(self, error: psycopg.Error) -> None:
+        self._retry_at = clock.now() + self.transaction.recover_from(error)
 
     def _collect_finished(self) -> None:
         finished = self.jobs.collect_finished()
@@ -106,7 +108,6 @@ class ControlLoop:
             self.finished_count -= sum(type(job.attempted.outcome) is Postponed for job in finished if job.attempted)
         self.prefetch.finished(len(finished), sum([job.attempted.seconds for job in finished if job.attempted]))
         self.completion.collect(finished)
-        self._watch_prefetched()
         if self.claimer.is_idle and not self._is_any_worker_notified:
             self.claimer.request_scan()  # These jobs may have enqueued others, which would wait for the next poll.
 
@@ -120,7 +121,7 @@ class ControlLoop:
         has_checks = now >= self.claimer.admission_checker.next_at and not self.is_stopping
         if has_checks:  # Admission checks run even without a free slot, because they may admit an urgent job.
             self.claimer.wake()
-        wanted = self._wanted(now)
+        wanted = self._wanted(now, is_admitting=has_checks)
         if not wanted and not has_checks:
             self._is_batching = self._may_batch(now)
             if self._is_batching or now < self.transaction.next_at:
@@ -151,36 +152,33 @@ class ControlLoop:
             self._release(claimed)
         else:
             self.jobs.start(claimed, result.earlier, result.lease_expires_at)
-        self.prefetch.claimed(len(claimed), sum([len(job.args) + len(job.kwargs) for job in claimed]))
+            self.prefetch.claimed(len(claimed), sum([len(job.args) + len(job.kwargs) for job in claimed]))
 
     # ---- releasing jobs
 
-    def _watch_prefetched(self) -> None:
-        """Jobs that are much slower than earlier ones can keep the prefetched jobs waiting, although they finish."""
-        if self.prefetch.expected_wait(self.unfinished_count) > STALE_SECONDS:
-            self._calls.setdefault(self._release_unless_backlog, clock.now() + STALE_SECONDS)
-        elif self._calls:
-            self.call_at(inf, self._release_unless_backlog)
-
-    def _release_unless_backlog(self) -> None:
-        """During a backlog no other slot is free, and the released jobs would only lose their place in the queue."""
-        if self.slots.has_waiting and not self.transaction.has_due_jobs():
-            self._release_prefetched()
-
-    def _release_prefetched(self) -> None:
-        if jobs := [job.row for job in self.jobs.withdraw_unstarted()]:
-            self._release(jobs, delay_seconds=-BACKDATE_SECONDS)
-            self.claimer.released(jobs)
-            self.prefetch.stalled()
+    @property
+    def _release_at(self) -> float:
+        return self.prefetch.release_at(self.unfinished_count) if len(self.jobs.claims) > self.slots.count else inf
 
     def release_unstarted(self) -> None:
         """Release the jobs that no slot has started."""
-        self._release([job.row for job in self.jobs.withdraw_unstarted()])
+        if jobs := self.jobs.withdraw_unstarted():
+            self._release([job.row for job in jobs])
 
-    def _release(self, jobs: Sequence[ClaimedJob], delay_seconds: float = 0.0) -> None:
+    def _release(self, jobs: Sequence[ClaimedJob]) -> None:
+        delay_seconds = self.prefetch.release_delay(has_backlog=self._may_have_backlog(jobs))
         self.outcomes.add(Released(job.claim, delay_seconds) for job in jobs)
-        if any(job.lane is not None for job in jobs):
-            self.claimer.admission_checker.wake()
+        self.claimer.released(jobs)
+
+    def _may_have_backlog(self, jobs: Sequence[ClaimedJob]) -> bool:
+        """Whether other jobs may wait behind *jobs*. Since the last claim, other children may have taken them all."""
+        if clock.now() < self._retry_at or any(job.queue_name in self.claimer.paused for job in jobs):
+            return True  # No scan can tell.
+        try:
+            return self.transaction.has_due_jobs()
+        except psycopg.Error as error:
+            self._recover_from(error)
+            return True
 
     # ---- how many jobs to claim, and when
 
@@ -193,7 +191,7 @@ class ControlLoop:
         """How many jobs are running or waiting for a slot."""
         return len(self.jobs.claims) - len(self.outcomes)
 
-    def _wanted(self, now: float) -> int:
+    def _wanted(self, now: float, *, is_admitting: bool) -> int:
         if now < self.claimer.next_at:
             return 0
         claims_until = self.claim_table.vital("claims_until") or inf
@@ -201,20 +199,21 @@ class ControlLoop:
         if not self._may_claim:
             self.claimer.delay(now + RECHECK_SECONDS)
             return 0
-        if self.outcomes.ready and self.claimer.will_scan:
-            return 0  # write the outcomes first, which needs only one statement; the scan can wait
-        return self._claimable_count()
+        if self.outcomes.ready and self.claimer.will_scan and not self.unfinished_count:
+            # Write the last outcomes first, which needs only one statement. While more can follow, the scan must not
+            # wait for them, or nothing would be claimed until the slots are empty.
+            return 0
+        return self._claimable_count(is_admitting=is_admitting)
 
-    def _claimable_count(self) -> int:
+    def _claimable_count(self, *, is_admitting: bool = False) -> int:
         """Return how many jobs could be claimed. Finished jobs don't count, since they are written first."""
         if not self.takes_jobs:
             return 0
         unfinished = self.unfinished_count
-        if self.claimer.idle_since and unfinished >= self.slots.count:
-            return 0  # Without a backlog, prefetching would only keep a new job from a free slot elsewhere.
+        wanted = self.prefetch.wanted(unfinished, has_backlog=self.claimer.has_backlog, is_admitting=is_admitting)
         allowed = self.max_jobs - self.finished_count - unfinished
         free_entries = self.claim_table.capacity - len(self.jobs.claims)
-        return int(max(min(self.prefetch.wanted(unfinished), allowed, free_entries), 0))
+        return int(max(min(wanted, allowed, free_entries), 0))
 
     def _may_batch(self, now: float) -> bool:
         """Whether the ready outcomes can wait for more, because the slots have enough work."""
@@ -258,7 +257,7 @@ class ControlLoop:
             database_at = min(database_at, self.claimer.admission_checker.next_at)
         if has_room:
             database_at = min(database_at, self.claimer.next_at)
-        wake_at = min(max(database_at, self._retry_at), self.status.next_at, self.jobs.stale_at)
+        wake_at = min(max(database_at, self._retry_at), self.status.next_at, self._release_at)
         return max(min(wake_at - now, MAX_SLEEP_SECONDS), 0.0)
 
     def sleep(self, seconds: float) -> None:

@@ -18,7 +18,6 @@ from django_pgqueue.core.outcomes import ClaimedJob
 from django_pgqueue.db.claim import claim, claim_isolating_errors
 from django_pgqueue.db.controls.paused_queues import QueuePause
 from django_pgqueue.db.limits.admission import Admitted
-from django_pgqueue.db.scan import QueueRange
 from django_pgqueue.worker.config import WorkerConfig
 from django_pgqueue.worker.quarantine import Quarantine
 
@@ -54,8 +53,8 @@ class Claimer:
         no jobs           IDLE after a scan; SCANNING if it was too early for one
         an error          WOKEN, or ISOLATING if the database refused to write a job
 
-    Regardless of the result, BUSY follows if `Scanner.scan_older` found a job. Claiming a probe (see `CircuitBreaker`)
-    doesn't change the mode.
+    Regardless of the result, BUSY follows if a scan of older entries found a job. Claiming a probe (see
+    `CircuitBreaker`) doesn't change the mode.
 
     `wake` turns IDLE into WOKEN and SCANNING into BUSY. `request_scan` turns IDLE into SCANNING. ISOLATING gives way to
     WOKEN after a claim in which no job was refused.
@@ -71,7 +70,9 @@ class Claimer:
         is_follower: Callable[[], bool] = lambda: False,
     ) -> None:
         self.next_at = 0.0  # monotonic, like all times here
-        self.idle_since = 0.0  # the start of the last scan that found no job; zero after a full claim
+        self.found_none_at = 0.0  # the start of the last scan that found no job
+        self.has_backlog = True  # false from such a scan until a claim gets all the jobs that it wanted
+        self.paused: frozenset[str] = frozenset()  # queue names
         self.lease_expires_at = 0.0  # for the last claim, unless it is renewed
         self.quarantine = Quarantine("claimed")
         self.circuit_breaker = CircuitBreaker(config, poll_pauses_at)
@@ -84,7 +85,6 @@ class Claimer:
         self.admission_checker = self._scanner.admission_checker
         self._express = ExpressShare()
         self._error_backoff = DoublingDelay(0.1, MAX_ERROR_BACKOFF_SECONDS)
-        self._paused: frozenset[str] = frozenset()
 
     # ---- Events
 
@@ -104,9 +104,9 @@ class Claimer:
         if self.circuit_breaker.to_probe:
             self.request_scan()
         paused = frozenset(pause.queue_name for pause in pauses)
-        is_new = bool(paused - self._paused)
-        if paused != self._paused:
-            self._paused = paused
+        is_new = bool(paused - self.paused)
+        if paused != self.paused:
+            self.paused = paused
             self._scanner.set_pauses(paused)
             self.failed()  # different jobs may come first now
         return is_new
@@ -124,7 +124,7 @@ class Claimer:
     def admitted(self, jobs: Sequence[Admitted]) -> None:
         """Make sure that the next claim finds the newly admitted *jobs*."""
         for job in jobs:
-            if self._config.queues.serves(job.queue_name) and job.queue_name not in self._paused:
+            if self._config.queues.serves(job.queue_name) and job.queue_name not in self.paused:
                 self._cursors.rewind(job.queue_range)
                 if job.is_express:
                     self._express.expect()
@@ -132,8 +132,11 @@ class Claimer:
     def released(self, jobs: Sequence[ClaimedJob]) -> None:
         """Make the next claim start with the released *jobs*, which may be before the cursors."""
         for job in jobs:
-            if job.queue_name not in self._paused:
-                self._cursors.rewind(QueueRange(job.queue_name, job.priority, job.available_at, job.id, due_in=0.0))
+            if job.queue_name not in self.paused:
+                self._cursors.released(job)
+        if any(job.lane is not None for job in jobs):
+            self.admission_checker.wake()
+        self.request_scan()
 
     def delay(self, until: float) -> None:
         """Do nothing before *until*."""
@@ -191,21 +194,25 @@ class Claimer:
             has_scanned = True
             jobs = self._scan_and_claim(connection, names, wanted)
         is_full = len(jobs) == wanted
-        if is_full:
-            self.idle_since = 0.0
+        has_found_none = has_scanned and not jobs
+        has_backlog_ended = has_found_none and self.has_backlog
+        if is_full or has_found_none:
+            self.has_backlog = is_full
 
-        has_found_late = self._scanner.scan_older(connection)
+        has_found_late = self._scanner.scan_older(connection) or (
+            has_backlog_ended and self._scanner.scan_backlog(connection, began_at=self.found_none_at)
+        )
         is_backlog = is_full and self._mode in (Mode.BUSY, Mode.SCANNING)
         if has_found_late or is_backlog:
             self._set_mode(Mode.BUSY)
         elif is_full:
             # The claim may have taken exactly the last jobs.
             self._set_mode(Mode.SCANNING, self._throttle.soon_at)
-        elif jobs or not has_scanned:
+        elif not has_found_none:
             # Let these jobs start, and possibly finish, before scanning for more.
             self._set_mode(Mode.SCANNING, self._throttle.later_at)
         else:
-            self.idle_since = began
+            self.found_none_at = began
             self._set_mode(Mode.IDLE, clock.now() + self._idle_seconds())
         return jobs
 

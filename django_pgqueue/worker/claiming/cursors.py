@@ -3,8 +3,8 @@ Remember where claims start in each queue range, so that they don't read the sam
 
 A range's *cursor* is a position, ``(available_at, id)``, before which no pending job was seen. A claim advances it to
 the last job claimed. The cursor is only a hint: a slow transaction may commit an earlier job, and another worker's
-claim may be rolled back. Claims therefore start a few jobs before the cursor, which catches the late commits of short
-transactions. The `Scanner` finds the rest and rewinds the cursor.
+claim may be rolled back or released. Claims therefore start a few jobs before the cursor, which catches the late
+commits of short transactions. The `Scanner` finds the rest and rewinds the cursor.
 
 Positions use the database clock.
 """
@@ -115,6 +115,12 @@ class Cursors:
             lowest = claimed[-1][0] - SHORT_TRANSACTION_SECONDS
             if claimed[0][0] < lowest:
                 del claimed[: bisect_left(claimed, (lowest, 0))]
+
+    def released(self, job: ClaimedJob) -> None:
+        """Rewind a cursor to *job*, which this child has released."""
+        self.rewind(QueueRange(job.queue_name, job.priority, job.available_at, job.id, due_in=0.0))
+        # The next claim reads few dead entries, so it must not delay the scans that find more urgent jobs.
+        self._before_scan.pop((job.queue_name, job.priority), None)
 
     # ---- Scans
 

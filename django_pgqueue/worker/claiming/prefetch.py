@@ -1,68 +1,158 @@
 """
-Decide how many jobs a child claims at a time.
+Decide how many jobs a child holds, and when it releases those that haven't started.
 
 A child claims one job per slot, plus a buffer of about as many as its slots finish in a tenth of a second. Short jobs
-are therefore claimed in large batches, and long jobs aren't prefetched at all. The size of the arguments also limits
-the buffer, to bound its memory.
+are therefore claimed in large batches, and long jobs aren't prefetched at all. But earlier jobs don't show how long the
+next ones take. A prefetched job is kept from other workers, delays more urgent jobs, and loses an attempt if the whole
+worker dies. Four rules limit that harm:
+
+1. A child releases the jobs that it hasn't started within MAX_WAIT_SECONDS, even during a backlog (`release_at`).
+2. During a backlog, those jobs keep their place (`release_delay`).
+3. The buffer grows only as jobs finish, so a wrong guess at most doubles the claims (`_buffer_size`).
+4. A free slot always gets a job. A child without one claims only during a backlog (`wanted`).
+
+``tests/worker/test_loads.py`` checks these rules under generated loads.
 """
 
+from collections import deque
+from math import inf
+from typing import NamedTuple
+
+from django_pgqueue.core import clock
+from django_pgqueue.core.outcomes import KEEP_PLACE
 from django_pgqueue.worker.config import MAX_BUFFERED
 
+# How many to hold
 BUFFERED_SECONDS = 0.1
+RECENT_SECONDS = 0.2  # the buffer is no larger than the number of jobs that finished this recently
 LARGE_CLAIM = 1_000  # a claim this large is worthwhile even while the buffer is more than half full
 MAX_FILLED_SLOTS = 1_000  # per claim, so that its transaction stays short however many slots are free
-MAX_BUFFERED_CHARS = 16_000_000  # of arguments
+MAX_BUFFERED_CHARS = 16_000_000  # of arguments, to bound the buffer's memory
 # Postponing the jobs of a paused task takes no time, but if the whole worker is lost, each claim costs an attempt.
 MAX_BUFFERED_WHILE_POSTPONING = 50
 WEIGHT = 0.05  # of the newest job in the moving averages
 
+# When to release
+MAX_WAIT_SECONDS = 0.4  # twice RECENT_SECONDS, so that a small change in speed releases nothing
+STALL_SECONDS = 0.2  # the longest wait while no job finishes
+BACKDATE_SECONDS = 0.5  # more than MAX_WAIT_SECONDS, and less than the shortest lookback of a scan
+
 
 class Prefetch:
-    """Size the claims of a child with *slots* slots, from moving averages of job duration and argument size."""
+    """
+    The policy of a child with *slots* slots. The control loop reports events, and carries out the decisions.
+
+    *unfinished* is always the number of jobs that are running or waiting for a slot. All times are monotonic.
+    """
 
     def __init__(self, slots: int) -> None:
         self._slots = slots
         self._max_buffered = MAX_BUFFERED
         self._average_seconds = BUFFERED_SECONDS  # per job; this initial value means no buffer
-        self._latest_seconds = 0.0  # per job, of those that finished last
         self._average_chars = 0.0  # of a job's arguments
+        self._claimed = _Batches()
+        self._finished = _Batches()
+        self._finished_at = -inf
+
+    # ---- Events
 
     def claimed(self, jobs: int, chars: int) -> None:
-        """
-        Record that the arguments of *jobs* jobs have *chars* characters. The average rises at once and falls slowly.
-        """
+        """Record a claim of *jobs* jobs (at least one), whose arguments have *chars* characters."""
+        self._claimed.add(jobs)
+        self._claimed.keep_last(MAX_BUFFERED)
         average = chars / jobs
-        weight = 1 if average > self._average_chars else WEIGHT
+        weight = 1 if average > self._average_chars else WEIGHT  # The average rises at once and falls slowly.
         self._average_chars += weight * (average - self._average_chars)
 
     def finished(self, jobs: int, seconds: float) -> None:
         """Record that *jobs* jobs (at least one) have finished since the last call, taking *seconds* in total."""
+        self._finished.add(jobs)
+        self._finished_at = clock.now()
         # Average the batch instead of adding its jobs one by one. Among thousands of short jobs, a few are delayed by
         # other threads, and the buffer would collapse whenever one of those came last.
-        self._latest_seconds = seconds / jobs
-        self._average_seconds += (1 - (1 - WEIGHT) ** jobs) * (self._latest_seconds - self._average_seconds)
+        self._average_seconds += (1 - (1 - WEIGHT) ** jobs) * (seconds / jobs - self._average_seconds)
 
-    def expected_wait(self, unfinished: int) -> float:
-        """Return the seconds until the last of *unfinished* jobs starts, if they take as long as recent ones."""
-        return max(unfinished / self._slots - 1, 0) * max(self._average_seconds, self._latest_seconds)
+    def stalled(self) -> None:
+        """Start again without a buffer, because its jobs didn't get a slot in time."""
+        self._average_seconds = max(self._average_seconds, BUFFERED_SECONDS)
+        self._claimed, self._finished = _Batches(), _Batches()
 
     def limit(self, *, is_postponing: bool) -> None:
         self._max_buffered = MAX_BUFFERED_WHILE_POSTPONING if is_postponing else MAX_BUFFERED
 
-    def stalled(self) -> None:
-        """Stop prefetching, because buffered jobs didn't get a slot in time."""
-        self._average_seconds = max(self._average_seconds, BUFFERED_SECONDS)
+    # ---- How many to hold
 
-    def wanted(self, unfinished: int) -> int:
+    def wanted(self, unfinished: int, *, has_backlog: bool = True, is_admitting: bool = False) -> int:
         """
-        Return how many jobs to claim while *unfinished* jobs are in flight; zero if the buffer is still mostly full.
+        Return how many jobs to claim; zero if the buffer is still mostly full.
+
+        Scans don't see the backlog of a concurrency group, because it is blocked. So a transaction that *is_admitting*
+        jobs may also refill a buffer that is in use.
         """
-        buffer = min(
+        free_slots = self._slots - unfinished
+        if free_slots <= 0 and not (has_backlog or (is_admitting and free_slots < 0)):
+            return 0  # Prefetching would only keep a new job from a free slot elsewhere.
+        buffer = self._buffer_size()
+        if buffer <= 0:
+            return max(min(free_slots, MAX_FILLED_SLOTS), 0)
+        room = free_slots + buffer
+        return min(room, buffer + MAX_FILLED_SLOTS) if room > min(buffer - buffer // 2, LARGE_CLAIM) else 0
+
+    def _buffer_size(self) -> int:
+        self._finished.keep_since(clock.now() - RECENT_SECONDS)
+        return min(
             int(self._slots * BUFFERED_SECONDS / max(self._average_seconds, 1e-6)) - self._slots,
+            # Ask for one spare job even after a pause. Otherwise a job that takes the last slot would look like a
+            # backlog, and wake another child.
+            max(self._finished.jobs, 1),
             int(MAX_BUFFERED_CHARS / max(self._average_chars, 1.0)),
             self._max_buffered,
         )
-        if buffer <= 0:
-            return max(min(self._slots - unfinished, MAX_FILLED_SLOTS), 0)
-        room = self._slots + buffer - unfinished
-        return min(room, buffer + MAX_FILLED_SLOTS) if room > min(buffer - buffer // 2, LARGE_CLAIM) else 0
+
+    # ---- When to release
+
+    def release_at(self, unfinished: int) -> float:
+        """Return when to release all jobs that wait for a slot, or ``inf`` if there are none."""
+        self._claimed.keep_last(unfinished - self._slots)  # Jobs start in the order of their claims.
+        since = self._claimed.first_at
+        return min(since + MAX_WAIT_SECONDS, max(since, self._finished_at) + STALL_SECONDS)
+
+    @staticmethod
+    def release_delay(*, has_backlog: bool) -> float:
+        """
+        Return the delay with which to release unstarted jobs.
+
+        Without a backlog, an idle child must find them at once, although its scans may cover only the last second. They
+        then only have to stay ahead of the jobs that have arrived since their claim.
+        """
+        return KEEP_PLACE if has_backlog else -BACKDATE_SECONDS
+
+
+class _Batch(NamedTuple):
+    at: float
+    jobs: int
+
+
+class _Batches:
+    """The times and sizes of recent batches, which have *jobs* jobs in total."""
+
+    def __init__(self) -> None:
+        self.jobs = 0
+        self._batches: deque[_Batch] = deque()
+
+    @property
+    def first_at(self) -> float:
+        return self._batches[0].at if self._batches else inf
+
+    def add(self, jobs: int) -> None:
+        self._batches.append(_Batch(clock.now(), jobs))
+        self.jobs += jobs
+
+    def keep_since(self, at: float) -> None:
+        while self._batches and self._batches[0].at < at:
+            self.jobs -= self._batches.popleft().jobs
+
+    def keep_last(self, jobs: int) -> None:
+        """Keep only the batches that contain any of the last *jobs* jobs."""
+        while self._batches and self.jobs - self._batches[0].jobs >= jobs:
+            self.jobs -= self._batches.popleft().jobs

@@ -130,11 +130,27 @@ class Scanner:
         cursors = self.cursors
         began = clock.now()
         since, until = self._lookback.next_slice(cursors.clock.now(), cursors.oldest)
-        windows = [ScanWindow(each.queue_name, each.priority, since, until) for each in cursors.known]
-        scanned = self._query(connection, windows)
-        are_late = [cursors.rewind(found) for found in scanned.ranges]
+        has_rewound = self._rewind_to_first(connection, since, until)
         took = clock.now() - began
         self._lookback.record_slice(since, took, self._index_seconds(connection, took))
+        return has_rewound
+
+    def scan_backlog(self, connection: Connection, began_at: float) -> bool:
+        """
+        Scan once more the entries of a backlog that has just ended. Return whether a cursor was rewound.
+
+        Another child may have released jobs there, which shouldn't wait for their slice while this one is idle.
+        *began_at* is monotonic, or zero if the backlog is older than this child.
+        """
+        age = clock.now() - began_at if began_at else inf
+        if age <= self._lookback.seconds:
+            return False
+        now = self.cursors.clock.now()
+        return self._rewind_to_first(connection, now - age - MIN_LOOKBACK_SECONDS, now)
+
+    def _rewind_to_first(self, connection: Connection, since: float, until: float) -> bool:
+        windows = [ScanWindow(each.queue_name, each.priority, since, until) for each in self.cursors.known]
+        are_late = [self.cursors.rewind(found) for found in self._query(connection, windows).ranges]
         return any(are_late)
 
     def _query(self, connection: Connection, windows: Sequence[ScanWindow]) -> ScanResult:

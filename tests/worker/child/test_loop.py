@@ -10,7 +10,6 @@ from django_pgqueue.core.outcomes import Claim, ErrorRecord, Failed, Retried, Su
 from django_pgqueue.db import claim as claiming
 from django_pgqueue.models import Job
 from django_pgqueue.worker import threads
-from django_pgqueue.worker.child import in_flight
 from django_pgqueue.worker.claiming.prefetch import MAX_BUFFERED
 from django_pgqueue.worker.config import max_claims
 from django_pgqueue.worker.ipc.protocol import MORE, MORE_JOBS, SCAN, WAKE
@@ -56,8 +55,7 @@ def test_wakeup_during_a_transaction_is_not_lost(make_driver, monkeypatch):
 
 
 @pytest.mark.system
-def test_claims_are_published_and_never_exceed_the_table(make_driver, monkeypatch):
-    monkeypatch.setattr(in_flight, "STALE_SECONDS", 1_000.0)  # no slots run here, so don't release prefetched jobs
+def test_claims_are_published_and_never_exceed_the_table(make_driver):
     driver = make_driver()
     driver.expect_short_jobs()
     enqueue_jobs(2 * MAX_BUFFERED)
@@ -69,9 +67,8 @@ def test_claims_are_published_and_never_exceed_the_table(make_driver, monkeypatc
     assert len(driver.claims_in_flight) == 4 + MAX_BUFFERED
 
 
-def test_stale_prefetched_jobs_are_released(make_driver, monkeypatch):
+def test_stale_prefetched_jobs_are_released(make_driver):
     """The running jobs are slower than earlier ones, and another child may have a free slot."""
-    monkeypatch.setattr(in_flight, "STALE_SECONDS", 0.0)
     driver = make_driver()
     driver.expect_short_jobs()
     enqueue_jobs(20)
@@ -79,6 +76,7 @@ def test_stale_prefetched_jobs_are_released(make_driver, monkeypatch):
     assert len(driver.claims_in_flight) == 20
     running = {driver.begin_task(interrupt=lambda reason: None) for _ in range(4)}
 
+    driver.clock.now += driver.run_once()
     driver.run_until(lambda: driver.claims_in_flight == running)
 
     assert Job.objects.filter(status="pending", attempts=0).count() == 16
@@ -151,7 +149,7 @@ def test_outcomes_are_written_before_the_next_scan(make_driver):
 
     assert row(job_id, "status") == ("done",)
     assert driver.claimer.will_scan
-    driver.run_until(lambda: driver.claimer.idle_since)
+    driver.run_until(lambda: driver.claimer.found_none_at)
 
 
 def test_jobs_collected_together_are_one_prefetch_sample(make_driver, monkeypatch):
@@ -214,7 +212,7 @@ def test_child_wakes_up_for_a_retry(make_driver):
     """No scan has seen the job, and the next poll is in ten minutes."""
     driver = make_driver()
     enqueue()
-    driver.run_until(lambda: driver.claims_in_flight and driver.claimer.idle_since)
+    driver.run_until(lambda: driver.claims_in_flight and driver.claimer.found_none_at)
     driver.finish(1, lambda claim: Retried(claim, 5.0, ErrorRecord.plain(ValueError, "no")))
 
     driver.run_until(lambda: not driver.claims_in_flight)
@@ -287,7 +285,7 @@ def test_claim_that_committed_with_outcomes_is_released_when_the_next_query_fail
 def test_child_claims_immediately_after_a_failed_scan(make_driver):
     """The scan request is not repeated."""
     driver = make_driver()
-    driver.run_until(lambda: driver.claimer.idle_since)
+    driver.run_until(lambda: driver.claimer.found_none_at)
     job_id = enqueue()
     driver.end_connection()
     driver.send(SCAN)
@@ -395,7 +393,7 @@ def test_schedules_are_declared_again_after_every_connection_including_the_first
 def test_unconfirmed_claim_that_commits_late_is_released_without_a_wakeup(make_driver):
     driver = make_driver()
     enqueue()
-    driver.run_until(lambda: driver.claims_in_flight and driver.claimer.idle_since)
+    driver.run_until(lambda: driver.claims_in_flight and driver.claimer.found_none_at)
     driver.names.claiming()
     driver.names.connection_lost()
     driver.run_once()

@@ -84,7 +84,7 @@ def worker(make_driver, monkeypatch, caplog):
         try:
             driver.slots.start()
             enqueue_jobs(1)
-            driver.run_until(lambda: driver.loop.finished_count and driver.claimer.idle_since)
+            driver.run_until(lambda: driver.loop.finished_count and driver.claimer.found_none_at)
         finally:
             threading.setprofile(None)
         driver.expect_short_jobs()

@@ -58,7 +58,7 @@ def start(proxy, begin, make_driver, monkeypatch):
     def start(concurrency=1):
         driver = make_driver(database=alias, concurrency=concurrency)
         monkeypatch.setattr(driver.limits, "scan_soon", lambda: None)  # it has another connection
-        monkeypatch.setattr(driver.prefetch, "wanted", lambda unfinished: concurrency - unfinished)
+        monkeypatch.setattr(driver.prefetch, "wanted", lambda unfinished, **state: concurrency - unfinished)
         driver.run_until(lambda: driver.claims_in_flight)
         for name in ("may_scan", "must_scan"):
             monkeypatch.setattr(scanner.ScanThrottle, name, lambda self: False)

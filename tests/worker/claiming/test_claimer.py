@@ -81,12 +81,12 @@ def test_the_claimer_goes_idle_when_the_scan_after_a_full_claim_finds_nothing(id
     [job_id] = enqueue_jobs(1)
     claimer.wake()
     assert idle.claim(1) == [job_id]
-    assert not claimer.idle_since
+    assert claimer.has_backlog
 
     assert idle.claim(1) == []
 
     assert idle.is_idle
-    assert claimer.idle_since
+    assert not claimer.has_backlog
 
 
 def test_throttled_scans_do_not_delay_claims(idle, clock):

@@ -13,8 +13,10 @@ from django_pgqueue.worker.claiming.prefetch import (
 )
 from django_pgqueue.worker.config import max_claims
 
+pytestmark = pytest.mark.usefixtures("clock")
 
-def after(slots, seconds, jobs=500):
+
+def after(slots, seconds, jobs=MAX_BUFFERED):
     """Return a `Prefetch` that has seen *jobs* jobs of *seconds* each."""
     prefetch = Prefetch(slots)
     prefetch.finished(jobs, jobs * seconds)
@@ -97,6 +99,39 @@ def test_nothing_is_claimed_while_half_of_the_buffer_is_left_unless_it_is_large(
     assert prefetch.wanted(4 + half - 1) == most - (4 + half - 1)
     assert after(4, 0.0).wanted(4 + MAX_BUFFERED - LARGE_CLAIM) == 0
     assert after(4, 0.0).wanted(4 + MAX_BUFFERED - LARGE_CLAIM - 1) == LARGE_CLAIM + 1
+
+
+def test_the_buffer_is_no_larger_than_the_number_of_jobs_that_have_just_finished(clock):
+    prefetch = after(4, 0.0)
+
+    clock.now += 0.25
+    assert prefetch.wanted(0) == 4 + 1
+    prefetch.finished(10, 0.0)
+    assert prefetch.wanted(0) == 4 + 10
+    prefetch.stalled()
+    prefetch.finished(200, 0.0)
+    assert prefetch.wanted(0) == 4 + 200
+
+
+@pytest.mark.parametrize(
+    ("is_admitting", "claims"), [(False, [True, False, False]), (True, [True, False, True])], ids=["plain", "admitting"]
+)
+def test_without_a_backlog_a_full_child_only_refills_its_buffer_with_admitted_jobs(is_admitting, claims):
+    prefetch = after(4, 0.0)
+
+    assert [prefetch.wanted(held, has_backlog=False, is_admitting=is_admitting) > 0 for held in (3, 4, 5)] == claims
+
+
+def test_the_release_depends_on_the_oldest_job_that_still_waits(clock):
+    prefetch, began = Prefetch(4), clock.now
+    prefetch.claimed(10, 0)
+    assert prefetch.release_at(10) - began == pytest.approx(0.2)
+
+    clock.now += 0.3
+    prefetch.claimed(10, 0)
+    prefetch.finished(5, 0.0)
+
+    assert [prefetch.release_at(held) - began for held in (15, 14, 4)] == pytest.approx([0.4, 0.5, float("inf")])
 
 
 def test_a_stall_disables_the_buffer():
