@@ -61,7 +61,7 @@ def _with_typed_call(task: Task) -> Task:
     """Return an equal task whose ``call()`` takes and returns JSON, as ImmediateBackend expects."""
 
     def call(*args: Any, **kwargs: Any) -> Any:
-        return serialization.plain(task.call(*_restored(list(args)), **_restored(kwargs)))
+        return serialization.plain_return_value(task.call(*_restored(list(args)), **_restored(kwargs)))
 
     copy: Any = task.using()
     copy.call = call

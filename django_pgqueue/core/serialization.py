@@ -5,7 +5,7 @@ Django's rules apply (``django.utils.json.normalize_json``): mappings, sequences
 translations are stored in the active language, as ``DjangoJSONEncoder`` does. With *typed*, the values of
 `typed_values` are accepted too. Values that JSON or PostgreSQL cannot store are rejected: NaN, infinity, NUL, lone
 surrogates, non-string keys, and excessive integers, depth or size. Validation runs before any SQL, so an error leaves
-the caller's transaction usable.
+the caller's transaction usable. Only in a task's return value are keys converted, as ``json.dumps()`` does.
 
 Accepted values round-trip with two exceptions. ``jsonb`` stores numbers as decimals, so a float of 1e16 or more comes
 back as an integer, and it does not preserve the order of keys.
@@ -164,7 +164,7 @@ def map_calls(function: Callable[[Sequence[Any], dict[str, Any]], T], calls: Ite
 
 def encode_result(value: Any) -> str | None:
     """
-    Return *value* as plain JSON, or ``None`` for ``None``.
+    Return *value*, the result of an effect, as plain JSON, or ``None`` for ``None``.
 
     Raises ``TypeError`` or ``ValueError`` like `encode_call`.
     """
@@ -175,9 +175,19 @@ def encode_value(
     value: Any, name: str, *, typed: bool = False, max_bytes: int = MAX_JSON_BYTES
 ) -> tuple[str | None, str | None]:
     """Return *value* and its types as JSON, or ``None`` for ``None``. Error messages start with *name*."""
+    return _encode_with(_Normalizer(typed, max_bytes), value, name, max_bytes)
+
+
+def encode_return_value(
+    value: Any, *, typed: bool = False, max_bytes: int = MAX_JSON_BYTES
+) -> tuple[str | None, str | None]:
+    """Like `encode_value`, for what a task has returned. Keys such as integers become strings."""
+    return _encode_with(_ReturnValueNormalizer(typed, max_bytes), value, "The return value", max_bytes)
+
+
+def _encode_with(normalize: "_Normalizer", value: Any, name: str, max_bytes: int) -> tuple[str | None, str | None]:
     if value is None:
         return None, None
-    normalize = _Normalizer(typed, max_bytes)
     value = normalize(value, name)
     text = _encode(value)
     if (size := len(text.encode())) > max_bytes:
@@ -235,6 +245,11 @@ def restore_value(value: Any, types: Any) -> Any:
 def plain(value: Any) -> Any:
     """Return the JSON *value* that would be stored for an argument. Raises like `encode_call`."""
     return _Normalizer(typed=True)(value, "The value")
+
+
+def plain_return_value(value: Any) -> Any:
+    """Like `plain`, for what a task has returned."""
+    return _ReturnValueNormalizer(typed=True)(value, "The return value")
 
 
 def parse_like(example: Any, text: str) -> Any:
@@ -381,7 +396,7 @@ class _Normalizer:
         if isinstance(value, Mapping):
             self._count_items(value, name)
             self.has_dropped_values |= _has_repeated_names(value)
-            return {self._key(key, name): self(item, name, depth + 1) for key, item in value.items()}
+            return self._mapping(value, name, depth)
         if isinstance(value, Sequence):
             self._count_items(value, name)
             return [self(item, name, depth + 1) for item in value]
@@ -392,9 +407,15 @@ class _Normalizer:
             + _advice_for(value)
         )
 
+    def _mapping(self, value: Mapping, name: str, depth: int) -> dict[str, Any]:
+        return {self._key(key, name): self(item, name, depth + 1) for key, item in value.items()}
+
     def _key(self, key: Any, name: str) -> str:
         if not isinstance(key, str | Promise):
-            raise TypeError(f"{name} has the key {key!r}; the keys of a mapping must be strings.")
+            raise TypeError(
+                f"{name} has the key {key!r}; the keys of a mapping must be strings. "
+                "Convert them with str(), or use a list of pairs."
+            )
         return self(str(key) if isinstance(key, Promise) else key, name)
 
     def _count_items(self, items: Mapping | Sequence, name: str) -> None:
@@ -408,6 +429,28 @@ class _Normalizer:
         self._size += size
         if self._size > self._max_bytes:
             raise _too_large(f"{name} brings the size to at least {self._size:,}", self._max_bytes)
+
+
+class _ReturnValueNormalizer(_Normalizer):
+    """Also convert the keys that Django's own backends accept. The task has done its work, and won't read them back."""
+
+    __slots__ = ()
+
+    def _mapping(self, value: Mapping, name: str, depth: int) -> dict[str, Any]:
+        members: dict[str, Any] = {}
+        originals: dict[str, Any] = {}
+        for key, item in value.items():
+            text = self._key(key, name)
+            if text in originals and originals[text] != key:  # A multi-valued mapping may repeat the same key.
+                raise ValueError(f"{name} has two keys that would both be stored as {text!r:.80}. Rename one.")
+            originals[text] = key
+            members[text] = self(item, name, depth + 1)
+        return members
+
+    def _key(self, key: Any, name: str) -> str:
+        if isinstance(key, bytes):
+            return self(key, name)
+        return super()._key(_encode(key) if isinstance(key, int | float | None) else key, name)
 
 
 def _advice_for(value: Any) -> str:

@@ -414,7 +414,7 @@ class RunningAttempt:
             )
         typed, max_bytes = options_of(self.task).keeps_types, _backend(self.job.backend).settings.max_json_bytes
         try:
-            encoded = serialization.encode_value(returned, "The return value", typed=typed, max_bytes=max_bytes)
+            encoded = serialization.encode_return_value(returned, typed=typed, max_bytes=max_bytes)
         except Exception as error:
             raise _Unstorable from error
         return Succeeded(self.job.claim, *encoded)
