@@ -38,7 +38,13 @@ REPORTED_SESSIONS = 3
 # A renewal that a long try has blocked is retried after a delay of up to the same length, and must still be in time.
 LEASE_SHARE = 1 / 3
 
-LOCK_NOT_GRANTED = ("55P03", "40P01")  # a timeout or a deadlock. Cancelling the statement ends the migration.
+DEADLOCK = "40P01"
+LOCK_NOT_GRANTED = ("55P03", DEADLOCK)  # a timeout or a deadlock. Cancelling the statement ends the migration.
+
+ADVISORY_LOCK_HINT = (
+    "Another session is waiting for an advisory lock. If migrate runs under that lock, the two wait for each other: "
+    "stop the other process, and poll with pg_try_advisory_lock(), outside a transaction, instead of waiting."
+)
 
 
 def lock_tables(connection: BaseDatabaseWrapper, names: Sequence[str]) -> None:
@@ -107,6 +113,10 @@ def changing_indexes(connection: BaseDatabaseWrapper, table: str) -> Iterator[No
     try:
         with schema_locks.waiting_up_to(connection, MAX_WAIT_SECONDS):
             yield
+    except OperationalError as error:
+        if sqlstate_of(error) == DEADLOCK and schema_locks.advisory_waiters(connection):
+            error.add_note(ADVISORY_LOCK_HINT)
+        raise
     finally:
         is_done.set()
         reporter.join()
@@ -133,7 +143,8 @@ def _report(connection: BaseDatabaseWrapper, action: str, relations: Sequence[Re
         names = ", ".join(relation.name for relation in relations)
         blockers = "; ".join(map(describe_session, sessions[:REPORTED_SESSIONS]))
         more = f" and {len(sessions) - REPORTED_SESSIONS} more" if len(sessions) > REPORTED_SESSIONS else ""
-        say(f"Waiting to {action} {names}. Blocked by {blockers}{more}.")
+        hint = f" {ADVISORY_LOCK_HINT}" if schema_locks.advisory_waiters(connection).intersection(pids) else ""
+        say(f"Waiting to {action} {names}. Blocked by {blockers}{more}.{hint}")
     return bool(sessions)
 
 

@@ -12,9 +12,10 @@ from typing import Any
 from django.apps import apps
 from django.contrib.postgres.operations import AddIndexConcurrently, RemoveIndexConcurrently
 from django.db import NotSupportedError, migrations, router, transaction
+from django.db.backends.postgresql.schema import DatabaseSchemaEditor
 from django.db.migrations.operations.base import Operation
 
-from django_pgqueue.db.ddl import indexes, schema
+from django_pgqueue.db.ddl import indexes, schema, schema_locks
 from django_pgqueue.models.tables import stores_jobs
 
 from ._locking import changing_indexes, lock_tables
@@ -126,7 +127,7 @@ class RunPostgreSQL(migrations.RunSQL):
 
 
 class AddIndexBeside(AddIndexConcurrently):
-    """Build an index concurrently."""
+    """Build an index concurrently, unless the installation is new."""
 
     def database_forwards(self, app_label: str, schema_editor: Any, from_state: Any, to_state: Any) -> None:
         _change_index(schema_editor, to_state, app_label, self.model_name, self.index.name, _build)
@@ -181,7 +182,15 @@ def _change_index(
 def _build(schema_editor: Any, model: Any, index: Any) -> None:
     if not schema_editor.collect_sql:
         _drop(schema_editor, model, index)  # An interruption may have left an invalid one.
+        if _build_if_unused(schema_editor.connection, model, index):
+            return
     schema_editor.add_index(model, index, concurrently=True)
+
+
+def _build_if_unused(connection: Any, model: Any, index: Any) -> bool:
+    """A concurrent build waits for every snapshot, even that of another migrate that is waiting for this one's lock."""
+    editor = DatabaseSchemaEditor(connection)  # That of a zero-downtime backend would build it concurrently anyway.
+    return schema_locks.change_if_unused(connection, model._meta.db_table, lambda: editor.add_index(model, index))
 
 
 def _drop(schema_editor: Any, model: Any, index: Any) -> None:

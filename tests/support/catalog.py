@@ -67,7 +67,7 @@ def exclusive_lock_timeouts(connection: Any) -> Iterator[dict[str, float]]:
             unlocked.update(sql(session, RELATIONS_SQL))
         result = execute(*arguments)
         for oid, milliseconds in sql(session, EXCLUSIVE_LOCKS_SQL):
-            if name := unlocked.pop(oid, None):
+            if (name := unlocked.pop(oid, None)) and not arguments[0].endswith("NOWAIT"):
                 timeouts[name] = max(timeouts.get(name, 0), milliseconds or float("inf"))
         return result
 

@@ -1,15 +1,15 @@
 """Take the locks that schema changes need, and find the transactions that are in their way."""
 
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from typing import NamedTuple
 
-from django.db import transaction
+from django.db import OperationalError, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from django_pgqueue.core import clock
-from django_pgqueue.db.base import Connection, execute, fetch, run_unwrapped, unpooled_copy
+from django_pgqueue.db.base import Connection, execute, fetch, run_unwrapped, sqlstate_of, unpooled_copy
 from django_pgqueue.db.client.connection import is_pooled
 
 from .schema import Relation
@@ -50,6 +50,44 @@ def lock(connection: BaseDatabaseWrapper, relations: Sequence[Relation], wait_se
             # LOCK TABLE on a view would lock its tables too. The views have no check option, so this changes nothing.
             execute(connection, f"ALTER VIEW {name} RESET (check_option)" if is_view else f"LOCK TABLE {name}")
         _set_timeouts(connection, *before, is_local=True)
+
+
+# Vacuum can leave a busy table without pages, but only in a new installation has no job ever been given an ID.
+IS_UNUSED_SQL = """
+SELECT pg_relation_size(%(table)s::regclass) = 0 AND (
+    SELECT last_value IS NULL
+      FROM pg_sequences
+     WHERE format('%%I.%%I', schemaname, sequencename) = pg_get_serial_sequence('django_pgqueue_job', 'id')
+)
+"""
+UNUSED_TRIES = 10  # A worker that has started early holds a lock whenever it looks for jobs.
+UNUSED_RETRY_SECONDS = 0.05
+
+
+def change_if_unused(connection: BaseDatabaseWrapper, table: str, change: Callable[[], None]) -> bool:
+    """
+    If the queue has never had a job and *table* is empty, call *change* in a transaction that keeps writers out.
+
+    Return whether it was called. This never waits for the lock, so no other statement queues behind the request.
+    """
+    for _try in range(UNUSED_TRIES):
+        if not _is_unused(connection, table):
+            break
+        try:
+            with transaction.atomic(using=connection.alias):
+                execute(connection, f"LOCK TABLE {table} IN SHARE MODE NOWAIT")
+                if _is_unused(connection, table):
+                    change()
+                    return True
+        except OperationalError as error:
+            if sqlstate_of(error) != "55P03":  # the lock is not available
+                raise
+            time.sleep(UNUSED_RETRY_SECONDS)
+    return False
+
+
+def _is_unused(connection: Connection, table: str) -> bool:
+    return bool(fetch(connection, IS_UNUSED_SQL, {"table": table})[0][0])
 
 
 # The transaction that holds this lock stays idle for as long as a build takes.
@@ -142,3 +180,16 @@ def build_blockers(connection: Connection, tables: Sequence[Relation]) -> list[i
     """Return the pids that a concurrent index build on one of *tables* is waiting for."""
     names = [table.qualified_name for table in tables]
     return [pid for (pid,) in fetch(connection, BUILD_BLOCKERS_SQL, {"names": names})]
+
+
+# The queue's own sessions wait for advisory locks too, but not for one that migrate holds.
+ADVISORY_WAITERS_SQL = """
+SELECT pid
+  FROM pg_locks JOIN pg_stat_activity USING (pid)
+ WHERE locktype = 'advisory' AND NOT granted AND datname = current_database() AND application_name !~ '^pgqueue '
+"""
+
+
+def advisory_waiters(connection: Connection) -> set[int]:
+    """Return the pids of the project's sessions that are waiting for an advisory lock."""
+    return {pid for (pid,) in fetch(connection, ADVISORY_WAITERS_SQL, {})}
