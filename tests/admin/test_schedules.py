@@ -519,3 +519,11 @@ class TestListEditable:
 
         assert "can only be enabled or disabled" in text_of(save("priority", 5))
         assert Schedule.objects.get().priority == 0
+
+    def test_schedule_from_code_can_be_disabled_and_enabled(self, save, monkeypatch):
+        monkeypatch.setattr(ScheduleAdmin, "has_change_permission", lambda *args, **kwargs: True)
+        Schedule.objects.update(fingerprint="f")
+
+        for is_enabled in (False, True):
+            assert save("is_enabled", is_enabled).status_code == 302
+            assert Schedule.objects.values_list("is_enabled", "fingerprint").get() == (is_enabled, "f")

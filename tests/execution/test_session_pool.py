@@ -15,7 +15,7 @@ from django.db.backends.signals import connection_created
 from django_pgqueue.execution.connections import session_pool, sessions
 from django_pgqueue.execution.connections import wrappers as task_connections
 from django_pgqueue.execution.connections.wrappers import reset_connections
-from tests.support.helpers import InThread, actor, enqueue, pid_of, sql, wait_until
+from tests.support.helpers import InThread, actor, enqueue, here, pid_of, sql, wait_until
 from tests.support.session_state import (
     LEFT,
     run_jobs_of_a_slot,
@@ -429,6 +429,23 @@ def test_a_session_is_closed_only_after_its_idle_time(clock):
     first, second, third = run_jobs_of_a_slot(*map(after, [0, 1, session_pool.MAX_IDLE_SECONDS + 1]))
 
     assert first == second != third
+
+
+def test_surplus_sessions_expire_while_jobs_trickle_in(clock, request):
+    request.addfinalizer(lambda: session_pool.close_unused(0.0))  # before the clock is set back
+
+    def peak():
+        return {backend(), *run_jobs_of_a_slot(backend)}
+
+    def trickle():
+        clock.now += session_pool.MAX_IDLE_SECONDS / 3
+        session_pool.close_unused()
+        return backend()
+
+    opened, *used = run_jobs_of_a_slot(peak, *[trickle] * 5)
+
+    [surplus] = opened - set(used)
+    wait_until(lambda: not here("SELECT 1 FROM pg_stat_activity WHERE pid = %s", [surplus]), "the session to end")
 
 
 def test_two_jobs_that_find_the_same_idle_session_do_not_both_get_it(monkeypatch):

@@ -18,6 +18,7 @@ from django_pgqueue.models import Effect, Job, Schedule, ScheduleProgress
 from django_pgqueue.monitoring.wait_reasons import wait_reason
 from django_pgqueue.problems import facts, locked_tables
 from django_pgqueue.problems.blocked_jobs import stalled_groups
+from django_pgqueue.problems.problem import describe_backlog
 from django_pgqueue.testing import run_jobs
 from tests.support.admin_pages import NOON, make_attempt, make_job, text_of
 from tests.support.app.worker_tasks import mark_and_wait_for
@@ -37,6 +38,11 @@ from tests.support.helpers import (
 from tests.support.monitoring import make_due_since, problems, register_fake_worker, run_checks
 
 pytestmark = pytest.mark.django_db(transaction=True)
+
+
+@pytest.mark.parametrize(("count", "shown"), [(9_999, "9,999"), (10_000, "10,000+")])
+def test_backlog_that_reaches_the_count_limit_is_a_lower_bound(count, shown):
+    assert describe_backlog(count, 750) == f"{shown} jobs are waiting, the oldest for 12 min"
 
 
 def test_unserved_queue_is_reported_with_backlog(settings):

@@ -7,11 +7,12 @@ from django.db import connection
 
 from django_pgqueue.core.counters import MAX_MINUTES, TaskCounters
 from django_pgqueue.db.monitoring import statistics
-from django_pgqueue.models import Figures
+from django_pgqueue.models import Figures, Job
 from django_pgqueue.models.stats import BriefReader, read, read_tasks
 from django_pgqueue.worker.maintenance.session import MaintenanceSession
 from django_pgqueue.worker.maintenance.stats_writer import StatsWriter
-from tests.support.helpers import worker_config
+from tests.support.helpers import claim_one, enqueue, expire_lease, worker_config
+from tests.support.maintenance import stepped_maintenance
 
 pytestmark = [pytest.mark.system, pytest.mark.django_db(transaction=True)]
 
@@ -133,3 +134,16 @@ def test_a_quarter_hour_is_rolled_up_into_one_row(simulation):
 
     assert [[entry["done"] for entry in row.tasks] for row in Figures.objects.filter(step=900)] == [[900]]
     assert simulation.total() == read(connection, 24).tasks[0].done == 2_100
+
+
+def test_attempts_whose_process_died_are_counted(clock):
+    for max_attempts in (1, 2, 2):
+        enqueue(max_attempts=max_attempts)
+        expire_lease(claim_one().id)
+
+    with stepped_maintenance() as maintenance:
+        maintenance.run_until(lambda: not Job.objects.filter(status="running").exists())
+        maintenance.stats_writer.append()
+
+    [counts] = statistics.read(connection).counts.values()
+    assert (counts.done, counts.retried, counts.failed) == (0, 2, 1)
