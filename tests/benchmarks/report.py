@@ -30,6 +30,8 @@ COLUMNS = {
     "p50_ms": "p50, ms",
     "p95_ms": "p95, ms",
     "p99_ms": "p99, ms",
+    "max_ms": "longest, ms",
+    "claims_per_job": "claims/job",
     "late_percent": "over 150 ms beside a free slot, %",
     "server_ms_per_job": "server's CPU, ms/job",
     "disk_bytes_per_job": "disk, bytes/job",
@@ -191,6 +193,8 @@ GOALS = (
     Goal("dependencies", ("many", "over_least"), None, "≤", 1.5),
     Goal("messages", ("plain", "over_kombu"), None, "≥", 0.5),
     Goal("mixed", ("mixed", "p95_ms"), (OURS, "own-queue", "p95_ms"), "≤", 1.5),
+    Goal("mixed", ("urgent", "max_ms"), None, "≤", 500),
+    Goal("mixed", ("urgent", "max_ms"), (CELERY, "urgent", "max_ms"), "≤", 1),
     *(Goal("mixed", (f"{load}-default", "late_percent"), None, "≤", 1) for load in ("short", "long")),
     *(
         Goal("mixed", (f"{load}-default", "p99_ms"), (peer, f"{load}-{age}", "p99_ms"), "≤", 1)

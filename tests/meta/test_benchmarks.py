@@ -97,6 +97,18 @@ def test_mixed_runs_short_jobs_beside_long_ones(server, tmp_path):
     assert {"p50_ms", "p99_ms", "late_percent", "logins_per_job"} <= result.keys()
 
 
+@pytest.mark.slow
+@pytest.mark.extended
+def test_mixed_runs_urgent_jobs_during_a_mailing(server, tmp_path):
+    assert {"p50_ms", "max_ms"} <= run_once(server, tmp_path, "mixed", "urgent").keys()
+
+
+@pytest.mark.slow
+@pytest.mark.extended
+def test_loads_runs_a_backlog_of_ordered_jobs(server, tmp_path):
+    assert {"jobs_per_s", "claims_per_job"} <= run_once(server, tmp_path, "loads", "ordered-short-1").keys()
+
+
 def test_a_wait_counts_as_late_only_while_a_slot_is_free():
     """The job waits from 5 to 50 ms, and all eight slots are taken from 10 to 30."""
     milliseconds = {**dict.fromkeys(range(8), 10), ~0: 30, 8: 50}

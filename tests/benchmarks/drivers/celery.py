@@ -26,7 +26,7 @@ def main(arguments: list[str]) -> None:
         case _:
             with app.producer_or_acquire() as producer:
                 producer.connection.ensure_connection()
-            enqueue(arguments, TASK.delay, _bulk)
+            enqueue(arguments, TASK.delay, _bulk, lambda number: TASK.apply_async([number], priority=0))
 
 
 def _bulk(numbers: range) -> None:

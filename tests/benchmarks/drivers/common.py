@@ -7,6 +7,7 @@ Code shared by the Python drivers, which accept these commands:
     bulk COUNT                      enqueue as fast as the system can
     paced COUNT PER_SECOND FIRST    like single, at a steady rate, numbered from FIRST; record each commit
     timed FIRST SECONDS...          like paced, with one job at each of these times (synchronous systems only)
+    mailing COUNT QUICK SECONDS...  QUICK jobs at 50 per second, COUNT in bulk, and an urgent one at each of these times
     worker                          run jobs until SIGTERM
 
 A driver prints one line of JSON with the wall-clock and CPU seconds that enqueueing took.
@@ -45,7 +46,12 @@ def _cpu() -> float:
     return used.ru_utime + used.ru_stime
 
 
-def enqueue(arguments: list[str], single: Callable[[int], Any], bulk: Callable[[range], Any]) -> None:
+def enqueue(
+    arguments: list[str],
+    single: Callable[[int], Any],
+    bulk: Callable[[range], Any],
+    urgent: Callable[[int], Any] | None = None,
+) -> None:
     """Run the enqueue command *arguments* on a synchronous system."""
     match arguments:
         case ["single", count]:
@@ -69,6 +75,10 @@ def enqueue(arguments: list[str], single: Callable[[int], Any], bulk: Callable[[
             _enqueue_at((index / float(per_second) for index in range(int(count))), int(first), single)
         case ["timed", first, *times]:
             _enqueue_at(map(float, times), int(first), single)
+        case ["mailing", count, quick, *times] if urgent:
+            _enqueue_at((index / 50 for index in range(int(quick))), int(count), single)
+            bulk(range(int(count)))
+            _enqueue_at(map(float, times), int(count) + int(quick), urgent)
         case _:
             raise SystemExit(f"Unknown command: {arguments}")
 

@@ -71,7 +71,7 @@ def main(arguments: list[str]) -> None:
             _publish(topic, int(count), int(keys))
         case _:
             connection.ensure_connection()
-            enqueue(arguments, TASK.enqueue, _bulk)
+            enqueue(arguments, TASK.enqueue, _bulk, lambda number: TASK.using(priority=10).enqueue(number))
 
 
 def _bulk(numbers: range) -> None:

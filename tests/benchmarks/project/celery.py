@@ -33,6 +33,11 @@ def read_and_sleep(number):
     work.read_and_sleep(number)
 
 
+@app.task(priority=6)  # With Redis, 0 is the highest priority.
+def send_mail(number):
+    work.send_mail(number)
+
+
 @app.task
 def read_wait_save(number):
     with work.recorded_at_end(number):
@@ -50,6 +55,7 @@ BY_SHAPE = {
     "plain": noop,
     "orm": read_and_save,
     "orm-sleep": read_and_sleep,
+    "mail": send_mail,
     "io": read_wait_save,
     "libraries": use_libraries,
 }

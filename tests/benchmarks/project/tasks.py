@@ -53,6 +53,11 @@ def read_and_sleep(number):
 
 
 @task()
+def send_mail(number):
+    work.send_mail(number)
+
+
+@task()
 def wait(number):
     record(number)
     work.hold()
@@ -84,6 +89,7 @@ BY_SHAPE = {
     "result": noop_with_result,
     "pattern": sleep,
     "orm-sleep": read_and_sleep,
+    "mail": send_mail,
     "held": wait,
     "orm": read_and_save,
     "orm-async": read_and_save_async,
@@ -129,7 +135,17 @@ if hasattr(noop, "order_key"):
     def noop_limited(number):
         record(number)
 
+    @task(order_key=lambda number: f"customer:{number % 12}")
+    def read_and_sleep_in_order(number):
+        work.read_and_sleep(number)
+
+    @task(max_running=12)
+    def read_and_sleep_limited(number):
+        work.read_and_sleep(number)
+
     BY_SHAPE |= {
+        "orm-sleep-ordered": read_and_sleep_in_order,
+        "orm-sleep-limited": read_and_sleep_limited,
         "in-order": noop.using(order_key="customer:7"),
         "keys": noop_with_key,
         "orm-keys": read_and_save_with_key,

@@ -19,6 +19,7 @@ from .models import Counter
 ROWS = 1_000
 WAIT_SECONDS = 1
 SLEEP_SECONDS = 0.02
+NEWSLETTER_SECONDS = 0.1
 
 
 def install() -> None:
@@ -37,9 +38,17 @@ def read_and_sleep(number: int) -> None:
     """Sleep briefly, or for as long as the benchmark holds this job. Record its end as ``~number``."""
     record(number)
     Counter.objects.get(pk=number % ROWS + 1)
-    time.sleep(SLEEP_SECONDS)
+    time.sleep(settings.OPTIONS.get("sleep_seconds", SLEEP_SECONDS))
     hold(f"hold-{number}")
     record(~number)
+
+
+def send_mail(number: int) -> None:
+    """Make a query. The jobs with the first numbers are newsletters, which also take NEWSLETTER_SECONDS on average."""
+    record(number)
+    Counter.objects.get(pk=number % ROWS + 1)
+    if number < settings.OPTIONS["newsletters"]:
+        time.sleep(NEWSLETTER_SECONDS * (0.7 + number % 7 / 10))
 
 
 async def read_and_save_async(number: int) -> None:
