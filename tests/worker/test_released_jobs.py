@@ -6,6 +6,7 @@ from django.core.management import call_command
 from django_pgqueue.core.keys import Group
 from django_pgqueue.db.limits import admission
 from django_pgqueue.models import Job
+from django_pgqueue.worker.child.limit_updater import LimitUpdater
 from django_pgqueue.worker.claiming import cursors, scanner
 from django_pgqueue.worker.ipc.protocol import RefreshPauses
 from tests.support.helpers import actor, enqueue, enqueue_jobs, here
@@ -116,7 +117,8 @@ def test_no_job_waits_for_a_poll_if_its_child_stops_while_vacuum_is_blocked(
     [distinct(10), [Group("limit:a", limit=10)] * 10, [Group("limit:a", limit=100, rate=10, seconds=3_600.0)] * 10],
     ids=["ordered", "limited", "rate"],
 )
-def test_released_jobs_of_a_group_start_again_within_its_limit(make_driver, groups):
+def test_released_jobs_of_a_group_start_again_within_its_limit(make_driver, monkeypatch, groups):
+    monkeypatch.setattr(LimitUpdater, "scan_soon", lambda updater: None)  # The task's code has no rate limit.
     ids = enqueue_in(groups * 2)
     make_old()
     first, second = hold(make_driver(), 10), make_driver(concurrency=20)
