@@ -9,7 +9,7 @@ from django.db import transaction
 from django_pgqueue.core.outcomes import Claim, ErrorRecord, Failed, Released, Retried, Snoozed, Succeeded
 from django_pgqueue.db.base import CHANNEL
 from django_pgqueue.db.limits import admission
-from django_pgqueue.db.notifications import KEYS_SQL
+from django_pgqueue.db.worker_locks import KEYS_SQL
 from django_pgqueue.models import Job, JobDependency
 from django_pgqueue.overrides import override_limit
 from tests.support.helpers import (

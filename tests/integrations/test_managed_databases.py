@@ -11,7 +11,7 @@ from django.db import connections
 from django.db.backends.signals import connection_created
 
 from django_pgqueue.core.outcomes import Claim, ErrorRecord, Failed, Held, Released, Retried, Succeeded
-from django_pgqueue.db import effects, notifications
+from django_pgqueue.db import effects, worker_locks
 from django_pgqueue.db.client.connection import Session
 from django_pgqueue.db.client.reconnect import describe
 from django_pgqueue.db.finalize import finalize
@@ -121,9 +121,9 @@ class TestSessions:
                 session_of("assuming") as later,
             ):
                 process_id = pid_of(lost.connection)
-                identity = notifications.prepare(lost.connection)
+                identity = worker_locks.prepare(lost.connection)
 
-                notifications.end_session(later.connection, identity)
+                worker_locks.end_session(later.connection, identity)
 
                 assert sql(later.connection, "SELECT current_user::text") == [("pgqueue_test_assumed",)]
                 assert here("SELECT 1 FROM pg_stat_activity WHERE pid = %s", [process_id]) == []

@@ -25,7 +25,7 @@ from psycopg.pq import DiagnosticField, ExecStatus
 from django_pgqueue.core import clock
 from django_pgqueue.core.queues import Queues
 from django_pgqueue.core.system import wait_until_ready
-from django_pgqueue.db import notifications
+from django_pgqueue.db import notifications, worker_locks
 from django_pgqueue.db.base import execute, is_lock_conflict
 from django_pgqueue.db.client.connection import Session, WatchedConnection
 
@@ -74,13 +74,13 @@ class IdleLocks:
         self._listening = connection
         # The server may not have noticed that our previous sessions are gone, in which case they still hold locks.
         while self._sessions:
-            notifications.end_session(connection, self._sessions[-1])
+            worker_locks.end_session(connection, self._sessions[-1])
             self._sessions.pop()
-        self._sessions.append(notifications.prepare(connection))
-        self._table = notifications.table_of(connection)
+        self._sessions.append(worker_locks.prepare(connection))
+        self._table = worker_locks.table_of(connection)
         names = self._queues.names_to_scan
         are_few = names is not None and len(names) <= MAX_NAMED_QUEUES
-        self._keys = notifications.resolve_keys(connection, names or []) if are_few else [notifications.ANY_KEY]
+        self._keys = worker_locks.resolve_keys(connection, names or []) if are_few else [notifications.ANY_KEY]
 
     def close(self) -> None:
         """Close the second connection. A session's locks are released when it ends."""
@@ -92,7 +92,7 @@ class IdleLocks:
     def check(self) -> None:
         """Raise an error unless both connections respond and the locks are still the ones that enqueues try."""
         assert self._listening is not None
-        if notifications.table_of(self._listening) != self._table:  # restored from a dump, or migrated from zero
+        if worker_locks.table_of(self._listening) != self._table:  # restored from a dump, or migrated from zero
             raise psycopg.OperationalError("The job table was recreated.")
         if self._waiting is not None and not self.waiting_since:
             self._waiting.execute("SELECT 1")
@@ -102,7 +102,7 @@ class IdleLocks:
         assert self._listening is not None
         held_before = len(self._held) + (self.leader_since > 0)
         missing = [key for key in self._keys if key not in self._held]
-        tried = notifications.try_locks(self._listening, self.leader_since > 0, self._leader_key, missing)
+        tried = worker_locks.try_locks(self._listening, self.leader_since > 0, self._leader_key, missing)
         now = clock.now()
         self.leader_since = (self.leader_since or now) if tried.leads else 0.0
         self.follower_since = 0.0 if tried.leads else self.follower_since or now
@@ -118,8 +118,8 @@ class IdleLocks:
         if self._waiting is not None:
             if self.waiting_since:  # to an enqueue, waiting for a lock looks the same as holding it
                 self._cancel_wait()
-            notifications.release_locks(self._waiting, hand_over=False)
-        notifications.release_locks(self._listening, hand_over=True)
+            worker_locks.release_locks(self._waiting, hand_over=False)
+        worker_locks.release_locks(self._listening, hand_over=True)
         self.leader_since = self.retry_at = 0.0
         self._held.clear()
 
@@ -146,9 +146,9 @@ class IdleLocks:
     def _start_wait(self, key: int) -> None:
         if self._waiting is None:
             self._waiting = self._waiter.connection
-            self._sessions.append(notifications.prepare(self._waiting))
+            self._sessions.append(worker_locks.prepare(self._waiting))
             execute(self._waiting, f"SET lock_timeout = '{WAIT_SECONDS:g}s'")
-            self._wait_sql = notifications.wait_sql(self._waiting)
+            self._wait_sql = worker_locks.wait_sql(self._waiting)
         self._waiting.pgconn.send_query(self._wait_sql.format(key=key).encode())
         self._waiting.pgconn.flush()
         self._awaited_key = key
@@ -162,7 +162,7 @@ class IdleLocks:
                 self._waiting.cancel_safe(timeout=RESPONSE_SECONDS)
             else:
                 # Before libpq 17, cancel() has no timeout and blocks all threads, including the one that renews leases.
-                notifications.cancel_wait(self._listening, self._sessions[-1])
+                worker_locks.cancel_wait(self._listening, self._sessions[-1])
             wait_until_ready(self.descriptors, CANCEL_AGAIN_SECONDS)
             self.poll_wait()
 

@@ -16,7 +16,7 @@ import pytest
 from django.db import DatabaseError, connections, transaction
 from django.utils import timezone
 
-from django_pgqueue.db import notifications
+from django_pgqueue.db import worker_locks
 from django_pgqueue.db.base import CHANNEL
 from django_pgqueue.db.client.connection import Session
 from django_pgqueue.db.controls import actions
@@ -281,7 +281,7 @@ class TestHandover:
     @pytest.mark.parametrize("timeout", ["lock_timeout", "statement_timeout"])
     def test_a_lock_wait_that_ends_early_is_no_error_for_the_server_to_log(self, timeout):
         with in_flight(), actor() as waiter:
-            statements = notifications.wait_sql(waiter).format(key=notifications.ANY_KEY)
+            statements = worker_locks.wait_sql(waiter).format(key=ANY_KEY)
             waiter.execute(f"SET {timeout} = '100ms'")
 
             cursor = waiter.execute(statements)
@@ -293,7 +293,7 @@ class TestHandover:
         with actor() as waiter, waiter.transaction(force_rollback=True):
             waiter.execute("REVOKE USAGE ON LANGUAGE plpgsql FROM PUBLIC; SET LOCAL ROLE pg_read_all_data")
 
-            cursor = waiter.execute(notifications.wait_sql(waiter).format(key=notifications.ANY_KEY))
+            cursor = waiter.execute(worker_locks.wait_sql(waiter).format(key=ANY_KEY))
 
             assert cursor.nextset()
             assert len(cursor.fetchall()) == 1
