@@ -4,6 +4,7 @@ import pytest
 from django.core.management import call_command
 
 from django_pgqueue.core.keys import Group
+from django_pgqueue.core.queues import Queues
 from django_pgqueue.db.limits import admission
 from django_pgqueue.models import Job
 from django_pgqueue.worker.child.limit_updater import LimitUpdater
@@ -110,6 +111,18 @@ def test_no_job_waits_for_a_poll_if_its_child_stops_while_vacuum_is_blocked(
     second.run_until(lambda: second.finish_all() or (second.claimer.is_idle and not second.claims_in_flight))
 
     assert Job.objects.filter(status="done").count() == 16
+
+
+def test_another_queues_backlog_hides_no_job_from_an_idle_worker(make_driver, backlog, blocked_vacuum):
+    first, second = hold(make_driver(), 10), make_driver(queues=Queues(("default",)))
+    run_until_done(second, 10)
+    second.run_until(lambda: second.claimer.is_idle)
+    enqueue(queue_name="email")
+
+    stall(first)
+    second.wake()
+
+    run_until_done(second, 16)
 
 
 @pytest.mark.parametrize(

@@ -172,10 +172,11 @@ class ControlLoop:
 
     def _may_have_backlog(self, jobs: Sequence[ClaimedJob]) -> bool:
         """Whether other jobs may wait behind *jobs*. Since the last claim, other children may have taken them all."""
-        if clock.now() < self._retry_at or any(job.queue_name in self.claimer.paused for job in jobs):
+        queue_names = {job.queue_name for job in jobs}
+        if clock.now() < self._retry_at or queue_names & self.claimer.paused:
             return True  # No scan can tell.
         try:
-            return self.transaction.has_due_jobs()
+            return self.transaction.scan_for_backlog(queue_names)
         except psycopg.Error as error:
             self._recover_from(error)
             return True

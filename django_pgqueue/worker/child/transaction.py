@@ -119,10 +119,10 @@ class LoopTransaction:
                 return []
             raise
 
-    def has_due_jobs(self) -> bool:
-        """Return whether any job is waiting to be claimed."""
+    def scan_for_backlog(self, queue_names: set[str]) -> bool:
+        """See `Claimer.scan_for_backlog`."""
         with self._session.single() as connection:
-            return self._claimer.scan(connection)
+            return self._claimer.scan_for_backlog(connection, queue_names)
 
     def _plan(self, wanted: int, in_flight: Collection[Claim]) -> _Plan:
         has_outcomes = bool(self._outcome_buffer.ready)

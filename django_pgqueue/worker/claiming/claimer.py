@@ -216,9 +216,18 @@ class Claimer:
             self._set_mode(Mode.IDLE, clock.now() + self._idle_seconds())
         return jobs
 
-    def scan(self, connection: psycopg.Connection) -> bool:
-        """Return whether any job is due, without claiming it. If it's too early for a scan, assume that one is."""
-        return not self._throttle.may_scan() or self._scanner.scan(connection)
+    def scan_for_backlog(self, connection: psycopg.Connection, queue_names: set[str]) -> bool:
+        """
+        Return whether jobs of *queue_names* would be released into a backlog. This claims nothing.
+
+        While scans are limited, a backlog in another queue doesn't count. An idle worker that doesn't serve it would
+        miss the released jobs.
+        """
+        if not self._throttle.may_scan():
+            return self.has_backlog
+        if not self._scanner.scan(connection):
+            return False
+        return not self._scanner.is_limited or queue_names <= self._cursors.due_queues()
 
     def _may_scan_after_empty_claim(self) -> bool:
         """An announced job may be in a range that was dropped. It must not wait for the throttle."""

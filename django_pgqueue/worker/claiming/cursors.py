@@ -126,8 +126,12 @@ class Cursors:
 
     def any_due(self) -> bool:
         """Return whether the last scan saw a job that is due by now."""
+        return bool(self.due_queues())
+
+    def due_queues(self) -> set[str]:
+        """Return the names of the queues with such a job."""
         now = self.clock.now()
-        return any(queue_range.first_available_at <= now for queue_range in self._ranges.values())
+        return {each.queue_name for each in self._ranges.values() if each.first_available_at <= now}
 
     def next_due_in(self) -> float:
         """Return the seconds until a future job may be due, according to the last scan, or ``inf``."""

@@ -83,6 +83,11 @@ class Scanner:
         """Whether dormant ranges are dropped, so that only a scan finds their jobs."""
         return self._lookahead.seconds is not None
 
+    @property
+    def is_limited(self) -> bool:
+        """Whether scans read only recent entries."""
+        return self._lookback.is_limited
+
     def set_pauses(self, paused: Collection[str]) -> None:
         """Stop scanning the *paused* queues and drop their cursors. Resume scanning all other served queues."""
         self._queues = replace(self._served, excluded=(*self._served.excluded, *paused))
