@@ -36,6 +36,12 @@ def hiding_decorator(function: Callable[..., Any]) -> str | None:
     return None if called is innermost else _decorator_name(_receiver_of(called) or called)
 
 
+def may_take_keyword(function: Callable[..., Any], name: str) -> bool:
+    """Return whether a decorator of *function* mentions *name*, as in ``kwargs.pop("force")``."""
+    *wrappers, _innermost = wrapped_functions(function)
+    return any(type(wrapper) is FunctionType and name in wrapper.__code__.co_consts for wrapper in wrappers)
+
+
 def _marks_sensitive_variables(wrapper: Any) -> bool:
     return getattr(getattr(wrapper, "__code__", None), "co_name", None) == "sensitive_variables_wrapper"
 

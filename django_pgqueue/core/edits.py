@@ -12,6 +12,7 @@ from zoneinfo import ZoneInfo
 from django_pgqueue.compat import Task
 
 from . import serialization
+from .decorators import may_take_keyword
 from .keys import CallKey, Keys, current_group
 from .serialization import layer_signatures, signature_of
 from .task_options import options_of
@@ -54,7 +55,7 @@ class Edit:
         if doubt := self._doubt(task, old, (args, kwargs)):
             raise ValueError(
                 f"A decorator or task class may change the arguments of {task.func.__qualname__}(), and {doubt}. "
-                "Replace both args and kwargs (--args and --kwargs), with the arguments all by position or all by name."
+                "For each job, replace both args and kwargs (--args and --kwargs). That call can't be checked."
             )
         labels: list[str | int] = [*names, *range(len(names) + 1, max(len(args), len(old[0])) + 1)]
         before = dict(zip(labels, old[0], strict=False)) | old[1]
@@ -79,13 +80,20 @@ class Edit:
         is_trusted = self.replaces_call and not self.changes
         has_unnamed = len(new[0]) > len(positional_names(task))
         for name in sorted(new[1].keys() - old[1].keys() - outer.parameters.keys()):
-            parameter = _receiving_parameter(name, hidden)
-            if parameter is None:
-                if not is_trusted:
+            receiver = _receiving_signature(name, hidden)
+            if receiver is None:
+                if not is_trusted and not may_take_keyword(task.func, name):
                     return f"the function has no parameter {name!r}"
-            elif has_unnamed and parameter.kind is Parameter.POSITIONAL_OR_KEYWORD:
-                is_repeated = parameter.default is Parameter.empty and len(new[0]) == len(old[0])
-                if is_repeated or not is_trusted:
+            elif has_unnamed:
+                positional = _positional(task, receiver)
+                required = [each.name for each in positional if each.default is Parameter.empty]
+                if is_trusted or (name in required and may_take_keyword(task.func, name)):
+                    taken = required[: len(new[0])] if len(new[0]) == len(old[0]) else []
+                else:
+                    # A decorator supplies what the stored call lacks, possibly ahead of the other arguments.
+                    supplied = set(required[len(old[0]) :]) - old[1].keys()
+                    taken = [each.name for each in positional[: len(new[0]) + len(supplied)]]
+                if name in taken:
                     return f"{name!r} may already be passed by position"
         if not is_trusted and _has_kind(outer, Parameter.VAR_POSITIONAL):
             named = next((each for each in hidden if not _has_kind(each, Parameter.VAR_POSITIONAL)), outer)
@@ -98,15 +106,20 @@ def _has_kind(signature: Signature, kind: int) -> bool:
     return any(each.kind == kind for each in signature.parameters.values())
 
 
-def _receiving_parameter(name: str, signatures: list[Signature]) -> Parameter | None:
-    """Return the parameter that gets the keyword *name* if each of *signatures* passes on its ``**kwargs``."""
+def _positional(task: Task, signature: Signature) -> list[Parameter]:
+    kinds = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
+    return [each for each in signature.parameters.values() if each.kind in kinds][bool(task.takes_context) :]
+
+
+def _receiving_signature(name: str, signatures: list[Signature]) -> Signature | None:
+    """Return the signature that gets the keyword *name* if each of *signatures* passes on its ``**kwargs``."""
     for signature in signatures:
         parameter = signature.parameters.get(name)
         if parameter and parameter.kind in (Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY):
-            return parameter
+            return signature
         if not _has_kind(signature, Parameter.VAR_KEYWORD):
             return None
-    return Parameter("kwargs", Parameter.VAR_KEYWORD)
+    return signatures[-1]
 
 
 def _fits(task: Task, signature: Signature, call: Call) -> bool:
@@ -121,9 +134,7 @@ def _fits(task: Task, signature: Signature, call: Call) -> bool:
 
 def positional_names(task: Task) -> list[str]:
     """Return the names of the parameters of *task* that can be passed by position, without its context."""
-    parameters = signature_of(task.func).parameters.values()
-    names = [each.name for each in parameters if each.kind in (each.POSITIONAL_ONLY, each.POSITIONAL_OR_KEYWORD)]
-    return names[bool(task.takes_context) :]
+    return [each.name for each in _positional(task, signature_of(task.func))]
 
 
 def _keep_types(old: Any, new: Any) -> Any:

@@ -101,6 +101,24 @@ def test_the_whole_call_can_be_replaced(decorated):
     assert 125 in returned()
 
 
+@pytest.mark.parametrize(
+    ("decorated", "edit", "expected"),
+    [
+        (tasks.optional, {"changes": {"notify": False}}, [1, False]),
+        (tasks.configured, {"changes": {"notify": False}}, [False, 1, "en", False]),
+        (tasks.configured, {"changes": {"force": True}}, [True, 1, "en", True]),
+        (tasks.configured, {"changes": {"language": "de"}}, [False, 1, "de", True]),
+        (tasks.configured, {"args": [1], "kwargs": {"language": "de"}}, [False, 1, "de", True]),
+    ],
+)
+def test_an_argument_that_the_call_left_out_can_be_set(decorated, edit, expected):
+    decorated.enqueue(1)
+
+    Job.objects.get().edit(**edit)
+
+    assert returned() == expected
+
+
 def test_a_keyword_can_be_added_and_keeps_its_type_beside_unnamed_arguments():
     tasks.unknown.enqueue(123)
 

@@ -5,11 +5,13 @@ from functools import partial, wraps
 
 import celery
 import pytest
+from celery.signals import task_prerun
 from django.db import transaction
 from django.views.decorators.debug import sensitive_variables
 
 from django_pgqueue.contrib.celery.parameters import copy_parameters
 from django_pgqueue.models import Job
+from django_pgqueue.monitoring.doctor import examine_tasks
 from tests.support.app.decorated_tasks import logged
 
 from .helpers import run_all
@@ -147,8 +149,23 @@ def test_an_unchecked_call_is_edited_by_position(define, function, options):
     assert returned() == 125
 
 
-def test_an_atomic_task_whose_arguments_are_completed_later_can_retry(define):
-    @define(bind=True, before_start=lambda self, task_id, args, kwargs: kwargs.update(card="stored"))
+def test_before_start_may_remove_an_argument_of_an_atomic_task(define):
+    shipping = define(transaction.atomic(ship), before_start=lambda self, task_id, args, kwargs: kwargs.pop("tenant"))
+    shipping.delay(order_id=123, tenant="acme")
+
+    assert examine_tasks("default") == []
+    assert Job.objects.get().edit({"order_id": 124})
+    assert returned() == 124
+
+
+def test_an_atomic_task_whose_arguments_are_completed_later_can_retry(define, request):
+    @task_prerun.connect
+    def complete(kwargs, **others):
+        kwargs.update(card="stored")
+
+    request.addfinalizer(lambda: task_prerun.disconnect(complete))
+
+    @define(bind=True)
     @transaction.atomic
     def pay(self, order_id, card):
         if not self.request.retries:

@@ -35,7 +35,7 @@ def copy_parameters(celery_task: celery.Task, run: Any) -> None:
     layer.__signature__ = inspect.Signature([CONTEXT.replace(name="_celery_context"), *parameters])
     layer.__wrapped__ = function
 
-    checked = _parameters(_called_function(function), is_bound)
+    checked = _parameters(_called_function(celery_task, function), is_bound)
     if not _is_called_directly(celery_task) or any(each.name == CONTEXT.name for each in checked):
         run.__signature__ = inspect.signature(run)
     else:
@@ -52,9 +52,17 @@ def _parameters(function: Callable[..., Any], is_bound: bool) -> list[Parameter]
         return [Parameter("args", Parameter.VAR_POSITIONAL), Parameter("kwargs", Parameter.VAR_KEYWORD)]
 
 
-def _called_function(function: Callable[..., Any]) -> Callable[..., Any]:
-    # A running process of 0.11.0 or earlier may import this file after an upgrade, and lacks the helper.
-    return sources.called_function(function) if hasattr(sources, "called_function") else function
+def _called_function(celery_task: celery.Task, function: Callable[..., Any]) -> Callable[..., Any]:
+    # Celery can't check the arguments below a context manager, so before_start() is free to add or remove some.
+    has_hook = type(celery_task).before_start is not celery.Task.before_start
+    # A running process of 0.11.0 or earlier may import this file after an upgrade, and lacks called_function().
+    if has_hook or not hasattr(sources, "called_function"):
+        return inspect.unwrap(function, stop=_may_change_the_call)
+    return sources.called_function(function)
+
+
+def _may_change_the_call(layer: Callable[..., Any]) -> bool:
+    return getattr(getattr(layer, "__code__", None), "co_name", None) != "sensitive_variables_wrapper"
 
 
 def _is_called_directly(celery_task: celery.Task) -> bool:

@@ -51,6 +51,15 @@ def with_client_by_proxy(function, instance, args, kwargs):
     return function("client", *args, **kwargs)
 
 
+def with_options(function):
+    @wraps(function)
+    def wrapper(*args, **kwargs):
+        kwargs.setdefault("language", "en")
+        return [kwargs.pop("force", False), *function(*args, **kwargs)]
+
+    return wrapper
+
+
 def in_tenant(function):
     @wraps(function)
     def wrapper(tenant, *args, force=False, **kwargs):
@@ -94,7 +103,7 @@ def unknown(order_id, *, postcode=""):
 @task
 @transaction.atomic
 @with_client
-def added(client, order_id=None):
+def added(client, order_id):
     return [client, order_id]
 
 
@@ -109,6 +118,18 @@ def added_atomically(client, order_id):
 @with_client_by_proxy
 def added_by_proxy(client, order_id):
     return [client, order_id]
+
+
+@task
+@logged
+def optional(order_id, notify=True):
+    return [order_id, notify]
+
+
+@task
+@with_options
+def configured(order_id, language, notify=True):
+    return [order_id, language, notify]
 
 
 @task
