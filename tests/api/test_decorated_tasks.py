@@ -64,7 +64,7 @@ def test_a_decorator_may_add_an_argument(decorated):
 
 
 def test_a_decorator_may_remove_arguments():
-    tasks.removed.enqueue("acme", order_id=123)
+    tasks.without_tenant.enqueue("acme", order_id=123)
 
     set_argument("order_id=124")
     set_argument("force=true")

@@ -135,5 +135,5 @@ def configured(order_id, language, notify=True):
 @task
 @logged
 @in_tenant
-def removed(order_id):
+def without_tenant(order_id):
     return order_id
