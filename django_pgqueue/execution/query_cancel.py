@@ -7,6 +7,7 @@ That thread gets an interruption instead of the statement's error, and must be a
 import ctypes
 import logging
 import socket
+import sys
 import threading
 from collections.abc import Callable
 from contextlib import closing, suppress
@@ -16,6 +17,7 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 import psycopg
+from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 from psycopg import sql
 
@@ -83,9 +85,26 @@ def patch_operational_error() -> None:
         hook = _error_hooks.pop(threading.current_thread(), None)
         if hook is not None:
             hook()
+        _raise_pipeline_interruption()
         original(*args, **kwargs)
 
     psycopg.OperationalError.__init__ = wait_and_create  # type: ignore[method-assign]
+
+
+def _raise_pipeline_interruption() -> None:
+    """
+    If psycopg is ending an interrupted pipeline, as in ``executemany()``, raise the interruption again.
+
+    The pipeline has unread results, which make its connection unusable, and cause an error that tasks may catch.
+    """
+    interruption = sys.exception()
+    if not isinstance(interruption, Interruption) or interruption.__traceback__ is None:
+        return
+    handling_frame = interruption.__traceback__.tb_frame
+    if handling_frame.f_globals.get("__name__", "").startswith("psycopg._pipeline"):
+        for wrapper in connections.all(initialized_only=True):
+            check_before_next_query(wrapper)
+        raise interruption
 
 
 def check_before_next_query(wrapper: BaseDatabaseWrapper) -> None:

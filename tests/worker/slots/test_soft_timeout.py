@@ -17,8 +17,9 @@ from django_pgqueue.models import Job
 from django_pgqueue.worker.slots.stopping.interrupter import Interrupter
 from tests.support.app import tasks
 from tests.support.app.models import Mark
-from tests.support.helpers import here, job_trigger, wait_for_sleeper, wait_until
+from tests.support.helpers import job_trigger, wait_for_sleeper, wait_until
 from tests.support.slots import ended, spin, submit
+from tests.support.slow_queries import SLOW_QUERIES
 from tests.support.workers import barrier
 
 pytestmark = [
@@ -72,32 +73,7 @@ def expire_while_waiting(slots, job, event="PgSleep"):
     return soft_timeout
 
 
-def iterate():
-    list(Mark.objects.extra(where=["pg_sleep(61) IS NOT NULL"]).iterator())
-
-
-def copy_out():
-    with connection.cursor() as cursor, cursor.copy("COPY (SELECT pg_sleep(61)) TO STDOUT") as copy:
-        list(copy)
-
-
-def copy_in():
-    here("CREATE TEMPORARY TABLE slow (a int, b text DEFAULT pg_sleep(61))")
-    with connection.cursor() as cursor, cursor.copy("COPY slow (a) FROM STDIN") as copy:
-        copy.write_row([1])
-
-
-QUERIES = {
-    "execute": lambda: here("SELECT pg_sleep(61)"),
-    "iterator": iterate,
-    "COPY TO": copy_out,
-    "COPY FROM": copy_in,
-    "callproc": lambda: connection.cursor().callproc("pg_sleep", [61]),
-    "psycopg": lambda: connection.connection.execute("SELECT pg_sleep(61)"),
-}
-
-
-@pytest.mark.parametrize("slow", QUERIES.values(), ids=QUERIES.keys())
+@pytest.mark.parametrize("slow", SLOW_QUERIES.values(), ids=SLOW_QUERIES.keys())
 def test_a_running_query_raises_the_exception_and_leaves_the_connection_usable(slots, slow, libpq):
     def query():
         with transaction.atomic():

@@ -6,7 +6,7 @@ import threading
 import time
 import weakref
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from unittest import mock
 
@@ -33,6 +33,7 @@ from tests.support.app.models import Mark
 from tests.support.app.untidy_tasks import ASYNC_ROUTES, SYNC_ROUTES, join_a_thread
 from tests.support.helpers import PATIENCE_SECONDS, here, wait_for_sleeper, wait_until
 from tests.support.slots import ended, spin, stopped, submit
+from tests.support.slow_queries import SLOW_QUERIES
 from tests.support.workers import barrier, is_alive
 
 pytestmark = [
@@ -150,6 +151,45 @@ def test_a_cancelled_query_raises_the_interruption(make_slots, handler, route):
 
     assert handler.seen == [TaskTimeout, "cleaned"]
     assert slots.is_suspect == (route not in ASYNC_ROUTES)
+
+
+@pytest.mark.parametrize("slow", SLOW_QUERIES.values(), ids=SLOW_QUERIES.keys())
+@pytest.mark.parametrize("block", [nullcontext, transaction.atomic])
+@pytest.mark.parametrize("route", ["direct", pytest.param("sync_to_async", marks=pytest.mark.slow)])
+def test_each_kind_of_query_raises_the_interruption_and_allows_a_cleanup(make_slots, route, block, slow):
+    def query():
+        Mark.objects.create(note="started")
+        try:
+            with block():
+                slow()
+        except BaseException as error:
+            Mark.objects.update(note=type(error).__name__)
+            raise
+
+    job = submit_on(make_slots(2), route, query)
+    wait_for_sleeper()
+
+    time_out(job)
+
+    assert Mark.objects.get().note == "TaskTimeout"
+
+
+def test_a_cleanup_gets_the_errors_of_its_own_pipeline(make_slots):
+    def query():
+        try:
+            here("SELECT pg_sleep(600)")
+        finally:
+            with suppress(OperationalError), transaction.atomic():
+                here("SET LOCAL statement_timeout = 20")
+                SLOW_QUERIES["executemany"]()
+            Mark.objects.create(note="cleaned")
+
+    job = submit(make_slots(2), query)
+    wait_for_sleeper()
+
+    time_out(job)
+
+    assert Mark.objects.get().note == "cleaned"
 
 
 def test_a_terminated_session_raises_the_interruption(make_slots, handler, monkeypatch):
