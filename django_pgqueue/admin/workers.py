@@ -26,6 +26,8 @@ from .rendering.display import breakable, relative_time
 from .rendering.identifiers import replace_columns
 
 SHOWN_JOBS = 20
+# These don't fit on a laptop's screen. They stay in list_display, because subclasses may look them up or link them.
+HIDDEN_COLUMNS = ("is_alive", "hostname", "concurrency", "last_iteration")
 FACTS = ("hostname", "process_id", "backend", "queues", "concurrency", "started", "seen", "last_iteration")
 
 
@@ -47,7 +49,7 @@ def _labeled(label: Any, value: str) -> str:
 
 @admin.register(Worker)
 class WorkerAdmin(ReadOnlyAdmin):
-    list_display = ("name", "state", "queues", "running", "started", "seen")
+    list_display = ("name", "state", "queues", "running", "started", "seen", *HIDDEN_COLUMNS)
     ordering = ("name",)
     search_fields = ("name", "hostname")
     actions = ("drain", "resume")
@@ -57,14 +59,12 @@ class WorkerAdmin(ReadOnlyAdmin):
     def get_queryset(self, request: HttpRequest) -> models.QuerySet:
         return cast(WorkerQuerySet, super().get_queryset(request)).with_silence()
 
-    def get_list_display(self, request: HttpRequest) -> Any:
-        # A subclass may link a column that only earlier releases listed, such as "hostname".
-        columns = super().get_list_display(request)
-        missing = [name for name in self.list_display_links or () if name not in columns]
-        return (*columns, *missing) if missing else columns
-
     def get_changelist_instance(self, request: HttpRequest) -> ChangeList:
         changelist = super().get_changelist_instance(request)
+        is_linked = any(name in HIDDEN_COLUMNS for name in changelist.list_display_links or ())
+        if tuple(self.get_list_display(request)) == WorkerAdmin.list_display and not is_linked:
+            # They come last, so the column numbers in the sort links stay valid.
+            changelist.list_display = [name for name in changelist.list_display if name not in HIDDEN_COLUMNS]
         replace_columns(changelist, {"queues": queues})
         self._add_job_counts(changelist.result_list)
         return changelist

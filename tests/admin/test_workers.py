@@ -100,9 +100,19 @@ def test_a_worker_is_not_called_idle_while_the_job_table_is_locked(admin, addres
     assert ">? of 4<" in page and ">draining<" in page
 
 
-def test_a_subclass_can_list_and_link_the_columns_of_earlier_releases(admin, monkeypatch):
-    columns = (*WorkerAdmin.list_display, "is_alive", "concurrency", "last_iteration")
-    monkeypatch.setattr(WorkerAdmin, "list_display", columns)
+def test_only_a_subclass_that_changes_the_columns_shows_the_hidden_ones(admin, monkeypatch):
+    make_worker()
+    assert column(admin.get(WORKERS), "concurrency") == []
+    columns = list(WorkerAdmin.list_display)
+    columns.remove("hostname")
+    monkeypatch.setitem(vars(site.get_model_admin(Worker)), "list_display", columns)
+
+    response = admin.get(WORKERS)
+
+    assert (column(response, "concurrency"), column(response, "hostname")) == (["4"], [])
+
+
+def test_a_subclass_can_link_a_hidden_column(admin, monkeypatch):
     monkeypatch.setattr(WorkerAdmin, "list_display_links", ("hostname",))
     make_worker("alive")
     make_worker("killed", seen_at=timezone.now() - timedelta(seconds=31))
