@@ -162,7 +162,9 @@ class TestRunning:
 
         assert [worker.process.wait(300) for worker in workers] == [0, 0]
         assert Mark.objects.count() == 20_000 == Mark.objects.values("note").distinct().count()
-        assert set(Job.objects.values_list("status", "attempts", "claim_version")) == {("done", 1, 1)}
+        assert set(Job.objects.values_list("status", "attempts")) == {("done", 1)}
+        # If the machine stalls, a child releases its prefetched jobs. test_loads.py checks that with a simulated clock.
+        assert Job.objects.filter(claim_version=1).count() > 18_000
         assert len(set(Mark.objects.values_list("made_by", flat=True))) == 2
         assert all(level not in worker.log for worker in workers for level in ("WARNING", "ERROR", "lost"))
 
