@@ -12,7 +12,7 @@ from zoneinfo import ZoneInfo
 from django_pgqueue.compat import Task
 
 from . import serialization
-from .decorators import may_take_keyword
+from .decorators import may_add_positional, may_take_keyword
 from .keys import CallKey, Keys, current_group
 from .serialization import layer_signatures, signature_of
 from .task_options import options_of
@@ -72,30 +72,20 @@ class Edit:
         """
         Return why *new* may fail below a decorator that accepts any arguments, where the usual check sees nothing.
 
-        These are guesses, so an edit that replaces the whole call is trusted, unless it repeats a required argument.
+        These are guesses, so an edit that replaces the whole call is trusted.
         """
         outer, *hidden = layer_signatures(task.func)
-        if not hidden or not _has_kind(outer, Parameter.VAR_KEYWORD):
+        if not hidden or not _has_kind(outer, Parameter.VAR_KEYWORD) or (self.replaces_call and not self.changes):
             return None
-        is_trusted = self.replaces_call and not self.changes
         has_unnamed = len(new[0]) > len(positional_names(task))
         for name in sorted(new[1].keys() - old[1].keys() - outer.parameters.keys()):
             receiver = _receiving_signature(name, hidden)
             if receiver is None:
-                if not is_trusted and not may_take_keyword(task.func, name):
+                if not may_take_keyword(task.func, name):
                     return f"the function has no parameter {name!r}"
-            elif has_unnamed:
-                positional = _positional(task, receiver)
-                required = [each.name for each in positional if each.default is Parameter.empty]
-                if is_trusted or (name in required and may_take_keyword(task.func, name)):
-                    taken = required[: len(new[0])] if len(new[0]) == len(old[0]) else []
-                else:
-                    # A decorator supplies what the stored call lacks, possibly ahead of the other arguments.
-                    supplied = set(required[len(old[0]) :]) - old[1].keys()
-                    taken = [each.name for each in positional[: len(new[0]) + len(supplied)]]
-                if name in taken:
-                    return f"{name!r} may already be passed by position"
-        if not is_trusted and _has_kind(outer, Parameter.VAR_POSITIONAL):
+            elif has_unnamed and name in _passed_by_position(task, receiver, old, len(new[0])):
+                return f"{name!r} may already be passed by position"
+        if _has_kind(outer, Parameter.VAR_POSITIONAL):
             named = next((each for each in hidden if not _has_kind(each, Parameter.VAR_POSITIONAL)), outer)
             if _fits(task, named, old) and not _fits(task, named, new):
                 return "the new call doesn't fit the function"
@@ -122,11 +112,30 @@ def _receiving_signature(name: str, signatures: list[Signature]) -> Signature | 
     return signatures[-1]
 
 
+def _passed_by_position(task: Task, receiver: Signature, old: Call, count: int) -> list[str]:
+    """Return the parameters of *receiver* that are probably filled if the task gets *count* positional arguments."""
+    positional = _positional(task, receiver)
+    if may_add_positional(task.func):
+        # A decorator supplies what the stored call lacks, possibly ahead of the other arguments.
+        lacking = {each.name for each in positional[len(old[0]) :] if each.default is Parameter.empty} - old[1].keys()
+        count += sum(not may_take_keyword(task.func, name) for name in lacking)
+    else:
+        count -= _kept_count(task, receiver)
+    return [each.name for each in positional[: max(count, 0)]]
+
+
+def _kept_count(task: Task, signature: Signature) -> int:
+    """Return how many positional arguments are named by a decorator but not by *signature*, such as a tenant."""
+    *wrappers, _innermost = layer_signatures(task.func)
+    return len({each.name for wrapper in wrappers for each in _positional(task, wrapper)} - signature.parameters.keys())
+
+
 def _fits(task: Task, signature: Signature, call: Call) -> bool:
     """Return whether *call* fits *signature*. Unknown keywords are taken to be those of a decorator."""
     context = [None] if task.takes_context else []
+    args = call[0] if may_add_positional(task.func) else call[0][_kept_count(task, signature) :]
     try:
-        signature.bind(*context, *call[0], **dict.fromkeys(call[1].keys() & signature.parameters.keys()))
+        signature.bind(*context, *args, **dict.fromkeys(call[1].keys() & signature.parameters.keys()))
     except TypeError:
         return False
     return True

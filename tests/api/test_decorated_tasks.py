@@ -1,4 +1,4 @@
-"""Keys, edits and ``doctor`` look through decorators that pass their arguments on, and make no guesses about others."""
+"""Keys, edits and ``doctor`` look through decorators that pass their arguments on. Only edits guess about others."""
 
 import pytest
 from django.core.management import call_command
@@ -83,7 +83,7 @@ def test_an_edit_that_may_break_the_call_is_refused(decorated, edit):
     assert 123 in returned()
 
 
-@pytest.mark.parametrize("edit", [{"args": []}, {"args": [1, 2]}, {"args": [1], "kwargs": {"order_id": 2}}])
+@pytest.mark.parametrize("edit", [{"args": []}, {"args": [1, 2]}])
 def test_a_call_that_fits_the_hidden_signature_must_still_fit(edit):
     tasks.unknown.enqueue(123)
 
@@ -117,6 +117,23 @@ def test_an_argument_that_the_call_left_out_can_be_set(decorated, edit, expected
     Job.objects.get().edit(**edit)
 
     assert returned() == expected
+
+
+@pytest.mark.parametrize(("decorated", "args"), [(tasks.priced, [1]), (tasks.priced_in_tenant, ["acme", 1])])
+@pytest.mark.parametrize("replaces_call", [False, True])
+def test_a_parameter_that_a_deploy_has_added_can_be_set(decorated, args, replaces_call):
+    decorated.enqueue(*args)
+
+    Job.objects.get().edit(args=args if replaces_call else None, kwargs={"currency": "EUR"})
+
+    assert "1 EUR" in returned()
+
+
+def test_an_argument_after_that_of_a_decorator_is_not_passed_twice():
+    tasks.without_tenant.enqueue("acme", 1)
+
+    with pytest.raises(ValueError, match="may already be passed by position"):
+        Job.objects.get().edit(changes={"order_id": 2})
 
 
 def test_a_keyword_can_be_added_and_keeps_its_type_beside_unnamed_arguments():

@@ -137,3 +137,16 @@ def configured(order_id, language, notify=True):
 @in_tenant
 def without_tenant(order_id):
     return order_id
+
+
+@task
+@logged
+def priced(amount, currency):
+    return f"{amount} {currency}"
+
+
+@task
+@logged
+@in_tenant
+def priced_in_tenant(amount, currency):
+    return f"{amount} {currency}"
