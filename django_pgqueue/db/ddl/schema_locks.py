@@ -53,11 +53,12 @@ def lock(connection: BaseDatabaseWrapper, relations: Sequence[Relation], wait_se
 
 
 # Vacuum can leave a busy table without pages, but only in a new installation has no job ever been given an ID.
+# The sequence is looked up by name, because a database with a schema per tenant may have thousands.
 IS_UNUSED_SQL = """
 SELECT pg_relation_size(%(table)s::regclass) = 0 AND (
     SELECT last_value IS NULL
-      FROM pg_sequences
-     WHERE format('%%I.%%I', schemaname, sequencename) = pg_get_serial_sequence('django_pgqueue_job', 'id')
+      FROM parse_ident(pg_get_serial_sequence('django_pgqueue_job', 'id')) AS parts
+      JOIN pg_sequences ON schemaname = parts[1]::name AND sequencename = parts[2]::name
 )
 """
 UNUSED_TRIES = 10  # A worker that has started early holds a lock whenever it looks for jobs.
