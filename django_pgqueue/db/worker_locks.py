@@ -65,6 +65,7 @@ SELECT pg_terminate_backend(pid, 1000)
    AND backend_start = %(backend_start)s
 """
 
+MAY_CANCEL_SQL = "SELECT has_function_privilege(session_user, 'pg_cancel_backend(int)', 'EXECUTE')"
 CANCEL_SQL = """
 SELECT pg_cancel_backend(pid)
   FROM pg_stat_activity
@@ -128,9 +129,11 @@ def wait_sql(connection: Connection) -> str:
 
 
 def cancel_wait(connection: Connection, session: tuple[int, datetime]) -> None:
-    """Cancel the current statement of *session*, as returned by `prepare`."""
+    """Cancel the current statement of *session*, as returned by `prepare`, if the role may do that."""
     pid, backend_start = session
-    _fetch_as_login_role(connection, CANCEL_SQL, {"pid": pid, "backend_start": backend_start})
+    [(may_cancel,)] = fetch(connection, MAY_CANCEL_SQL, {})
+    if may_cancel:
+        _fetch_as_login_role(connection, CANCEL_SQL, {"pid": pid, "backend_start": backend_start})
 
 
 def try_locks(connection: Connection, leads: bool, lead_key: int, keys: Sequence[int]) -> LockResult:

@@ -298,6 +298,15 @@ class TestHandover:
             assert cursor.nextset()
             assert len(cursor.fetchall()) == 1
 
+    def test_a_role_that_may_not_cancel_a_wait_keeps_its_connection(self):
+        with actor() as listener, listener.transaction(force_rollback=True):
+            listener.execute("REVOKE EXECUTE ON FUNCTION pg_cancel_backend FROM PUBLIC")
+            listener.execute("SET LOCAL SESSION AUTHORIZATION pg_read_all_data")
+
+            worker_locks.cancel_wait(listener, (0, timezone.now()))
+
+            assert listener.execute("SELECT 1").fetchall() == [(1,)]
+
 
 class TestSeveralWorkers:
     def test_only_one_worker_with_the_same_queues_is_woken(self, worker):
