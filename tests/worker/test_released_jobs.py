@@ -113,6 +113,21 @@ def test_no_job_waits_for_a_poll_if_its_child_stops_while_vacuum_is_blocked(
     assert Job.objects.filter(status="done").count() == 16
 
 
+def test_no_job_waits_for_a_poll_after_a_resume_while_vacuum_is_blocked(make_driver, backlog, blocked_vacuum):
+    call_command("pgqueue", "pause", "default")
+    second = make_driver(concurrency=1)
+    second.run_until(lambda: second.claimer.is_idle)
+    call_command("pgqueue", "resume", "default")
+    first = hold(make_driver(), 10)
+    second.child.obey(RefreshPauses())
+    run_until_done(second, 2)
+
+    stall(first)
+    second.run_until(lambda: second.finish_all() or (second.claimer.is_idle and not second.claims_in_flight))
+
+    assert Job.objects.filter(status="done").count() == 16
+
+
 def test_another_queues_backlog_hides_no_job_from_an_idle_worker(make_driver, backlog, blocked_vacuum):
     first, second = hold(make_driver(), 10), make_driver(queues=Queues(("default",)))
     run_until_done(second, 10)

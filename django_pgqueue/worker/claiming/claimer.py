@@ -105,6 +105,8 @@ class Claimer:
             self.request_scan()
         paused = frozenset(pause.queue_name for pause in pauses)
         is_new = bool(paused - self.paused)
+        if self.paused - paused:
+            self.found_none_at = 0.0  # That scan left out the resumed queue, whose backlog may be of any age.
         if paused != self.paused:
             self.paused = paused
             self._scanner.set_pauses(paused)

@@ -145,7 +145,7 @@ class Scanner:
         Scan once more the entries of a backlog that has just ended. Return whether a cursor was rewound.
 
         Another child may have released jobs there, which shouldn't wait for their slice while this one is idle.
-        *began_at* is monotonic, or zero if the backlog is older than this child.
+        *began_at* is monotonic, or zero if it is unknown.
         """
         age = clock.now() - began_at if began_at else inf
         if age <= self._lookback.seconds:
