@@ -71,6 +71,7 @@ def test_released_jobs_are_the_next_to_start(make_driver, backlog, cause):
         case "interruption":
             driver.slots.is_suspect = True
         case "pause":
+            driver.clock.now += 0.15  # A scan is allowed again, but wouldn't see the paused backlog.
             call_command("pgqueue", "pause", "default")
             driver.child.obey(RefreshPauses())
         case "stall without a connection":

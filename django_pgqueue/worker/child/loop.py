@@ -133,7 +133,7 @@ class ControlLoop:
         result = self.transaction.run(wanted, self.jobs.claims)
         self.completion.handle_result(result.finalize_result)
         if result.claimed:
-            self._start(result)
+            self._start(result, took=clock.now() - now)
         is_full = len(result.claimed) == wanted
         if wanted and (is_full or self.unfinished_count < self.slots.count):
             # Only after publishing the claims. Until then this child appears idle and would be the one woken.
@@ -145,14 +145,14 @@ class ControlLoop:
             failures = self.claimer.admission_checker.failures
             self.claim_table.set_vitals(database_ok_at=now, admission_failing_at=failures.reported_at)
 
-    def _start(self, result: TransactionResult) -> None:
+    def _start(self, result: TransactionResult, took: float) -> None:
         claimed = result.claimed
         if self.is_stopping or clock.now() > result.lease_expires_at:
             # A stop was requested meanwhile, or the transaction took so long that the leases may have expired.
             self._release(claimed)
         else:
             self.jobs.start(claimed, result.earlier, result.lease_expires_at)
-            self.prefetch.claimed(len(claimed), sum([len(job.args) + len(job.kwargs) for job in claimed]))
+            self.prefetch.claimed(len(claimed), sum([len(job.args) + len(job.kwargs) for job in claimed]), took)
 
     # ---- releasing jobs
 

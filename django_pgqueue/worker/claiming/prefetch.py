@@ -25,6 +25,7 @@ from django_pgqueue.worker.config import MAX_BUFFERED
 # How many to hold
 BUFFERED_SECONDS = 0.1
 RECENT_SECONDS = 0.2  # the buffer is no larger than the number of jobs that finished this recently
+RECENT_CLAIMS = 3  # or in the time of this many claims, so that it also grows if the database is slow
 LARGE_CLAIM = 1_000  # a claim this large is worthwhile even while the buffer is more than half full
 MAX_FILLED_SLOTS = 1_000  # per claim, so that its transaction stays short however many slots are free
 MAX_BUFFERED_CHARS = 16_000_000  # of arguments, to bound the buffer's memory
@@ -53,11 +54,13 @@ class Prefetch:
         self._claimed = _Batches()
         self._finished = _Batches()
         self._finished_at = -inf
+        self._claim_seconds = 0.0
 
     # ---- Events
 
-    def claimed(self, jobs: int, chars: int) -> None:
-        """Record a claim of *jobs* jobs (at least one), whose arguments have *chars* characters."""
+    def claimed(self, jobs: int, chars: int, seconds: float = 0.0) -> None:
+        """Record a claim that took *seconds*, of *jobs* jobs (at least one) whose arguments have *chars* characters."""
+        self._claim_seconds = seconds
         self._claimed.add(jobs)
         self._claimed.keep_last(MAX_BUFFERED)
         average = chars / jobs
@@ -99,7 +102,7 @@ class Prefetch:
         return min(room, buffer + MAX_FILLED_SLOTS) if room > min(buffer - buffer // 2, LARGE_CLAIM) else 0
 
     def _buffer_size(self) -> int:
-        self._finished.keep_since(clock.now() - RECENT_SECONDS)
+        self._finished.keep_since(clock.now() - max(RECENT_SECONDS, RECENT_CLAIMS * self._claim_seconds))
         return min(
             int(self._slots * BUFFERED_SECONDS / max(self._average_seconds, 1e-6)) - self._slots,
             # Ask for one spare job even after a pause. Otherwise a job that takes the last slot would look like a

@@ -62,6 +62,19 @@ def test_short_jobs_come_in_batches_of_what_the_slots_finish_in_a_tenth_of_a_sec
     assert after(4, 0.0).wanted(0) == 4 + MAX_BUFFERED
 
 
+@pytest.mark.parametrize("claim_seconds", [0.01, 0.1, 0.25, 2.0])
+def test_the_buffer_grows_quickly_however_slow_the_database_is(clock, claim_seconds):
+    prefetch = Prefetch(4)
+
+    for _ in range(20):
+        wanted = prefetch.wanted(0)
+        clock.now += claim_seconds
+        prefetch.claimed(wanted, 0, claim_seconds)
+        prefetch.finished(wanted, 0.0)
+
+    assert wanted == 4 + MAX_BUFFERED
+
+
 def test_equal_jobs_count_the_same_in_a_batch_and_one_by_one():
     prefetch = Prefetch(4)
     for _ in range(7):
