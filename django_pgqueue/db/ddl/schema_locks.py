@@ -53,13 +53,10 @@ def lock(connection: BaseDatabaseWrapper, relations: Sequence[Relation], wait_se
 
 
 # Vacuum can leave a busy table without pages, but only in a new installation has no job ever been given an ID.
-# The sequence is looked up by name, because a database with a schema per tenant may have thousands.
+# This calls the function behind pg_sequences, because that view may read and lock the sequences of all tenants.
 IS_UNUSED_SQL = """
-SELECT pg_relation_size(%(table)s::regclass) = 0 AND (
-    SELECT last_value IS NULL
-      FROM parse_ident(pg_get_serial_sequence('django_pgqueue_job', 'id')) AS parts
-      JOIN pg_sequences ON schemaname = parts[1]::name AND sequencename = parts[2]::name
-)
+SELECT pg_relation_size(%(table)s::regclass) = 0
+   AND pg_sequence_last_value(pg_get_serial_sequence('django_pgqueue_job', 'id')) IS NULL
 """
 UNUSED_TRIES = 10  # A worker that has started early holds a lock whenever it looks for jobs.
 UNUSED_RETRY_SECONDS = 0.05
