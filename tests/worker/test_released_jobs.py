@@ -83,6 +83,20 @@ def test_released_jobs_are_the_next_to_start(make_driver, backlog, cause):
     assert [(job.id, job.attempts) for job in Job.objects.claim("other", 20)] == [(each, 1) for each in backlog[4:]]
 
 
+def test_claiming_released_jobs_again_does_not_delay_the_scan_for_urgent_ones(make_driver, backlog, clock):
+    scans = scanner.Scanner(Queues())
+    with actor() as connection:
+        scans.scan(connection)
+    jobs = [job.row for job in hold(make_driver(), 10).loop.jobs]
+    scans.claimed(jobs, 10, took=0.05)
+
+    scans.cursors.released(jobs[4])
+    scans.claimed(jobs[4:], 6, took=0.05)
+
+    clock.now += 0.5
+    assert scans.throttle.must_scan()
+
+
 def test_a_busy_child_goes_back_to_the_jobs_that_another_has_released(make_driver, backlog):
     first, second = hold(make_driver(), 10), make_driver()
     second.run_once()
