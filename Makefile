@@ -22,7 +22,7 @@ help:
 	@echo "make demo      place orders, run a worker, deliver mails, check them all"
 	@echo "make run       the example shop with one worker, on http://127.0.0.1:8000/; PORT=8001 for another port"
 	@echo "make test      the fast tests, which need nothing but Python"
-	@echo "make test-all  every test; some need PgBouncer, RabbitMQ, Chromium, npm, PyPI, git history or time"
+	@echo "make test-all  every test; some need PgBouncer, RabbitMQ, Chromium, npm, PyPI, git history, root or time"
 	@echo "make mutants   make small changes to the SQL and Python, and list those that no test notices; MODULE=db/claim"
 	@echo "make chaos     one minute of random faults; MINUTES=20 for longer"
 	@echo "make bench     compare with three other queues, in about ten minutes; see docs/internals/measuring.md"

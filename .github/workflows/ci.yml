@@ -24,12 +24,12 @@ jobs:
     container:
       # .ci/run installs Debian's packages as root, and Debian 12 has the oldest supported PostgreSQL.
       image: python:3.11-bookworm
-      # Tests leave orphans that must be reaped, and create PID namespaces. PostgreSQL and Chromium need shared memory.
+      # Tests leave orphans that must be reaped, and create PID and network namespaces. PostgreSQL and Chromium need shared memory.
       options: --init --privileged --shm-size 2g
     strategy:
       fail-fast: false
       matrix:
-        stage: [lint, docs, demo, test, django52, django60, chaos, system, extended, versions, lowest, postgres19, windows, prerelease]
+        stage: [lint, docs, demo, test, django52, django60, chaos, network, system, outages, extended, versions, lowest, postgres19, windows, prerelease]
         exclude:
           # Another project's pre-release must not block a change, so only weekly and manual runs include them.
           - stage: ${{ (github.event_name == 'push' || github.event_name == 'pull_request') && 'prerelease' || '' }}

@@ -237,6 +237,7 @@ class DatabaseFault(Enum):
     NO_CONNECTION = auto()
     REFUSED_LOGIN = auto()
     READ_ONLY = auto()
+    LATE_COMMIT = auto()
 
 
 KEEP_PLACE = float("-inf")  # as the delay of an unstarted `Released` job, leaves its due time unchanged

@@ -8,12 +8,14 @@ import os
 import select
 import signal
 import socket
+import struct
 import subprocess
 import sys
 import time
 from collections.abc import Callable, Collection
+from contextlib import suppress
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any, NamedTuple, NoReturn
 
 # ---- signals, time and sockets
 
@@ -55,6 +57,54 @@ else:
 def duplicate_socket(descriptor: int) -> socket.socket:
     """Return a socket for the same connection. On Windows, ``os.dup()`` accepts only files."""
     return socket.socket(fileno=socket.dup(descriptor))
+
+
+def abort_connection(connected: socket.socket) -> None:
+    """Wake the threads that wait on *connected*. Closing it then discards what it hasn't delivered."""
+    connected.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+    connected.shutdown(socket.SHUT_RDWR)
+
+
+# ---- noticing that the other side of a TCP connection is gone
+
+
+class TcpState(NamedTuple):
+    """How many resent packets and probes in a row are *unanswered*, and when the other side last acknowledged any."""
+
+    unanswered: int
+    seconds_since_answer: float
+
+
+if sys.platform == "linux":
+    _TCP_INFO = struct.Struct("=2xBB52xI")  # tcpi_retransmits, tcpi_probes and tcpi_last_ack_recv; see linux/tcp.h
+
+    def tcp_state(descriptor: int) -> TcpState | None:
+        """Return the state of the socket *descriptor*, or ``None`` if it isn't TCP or the system doesn't tell."""
+        # No duplicate: creating and closing one releases the GIL, which is slow to get back from busy tasks. So the
+        # calling thread must not be one that can be interrupted, or the descriptor might be closed.
+        borrowed = socket.socket(fileno=descriptor)
+        try:
+            with suppress(OSError, struct.error):
+                info = borrowed.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+                retransmits, probes, milliseconds = _TCP_INFO.unpack(info)
+                return TcpState(retransmits + probes, milliseconds / 1_000)
+            return None
+        finally:
+            borrowed.detach()
+
+    def set_keepalives(connected: socket.socket, idle: int, interval: int, probes: int) -> None:
+        """Set the timing of keepalives for the TCP socket *connected*."""
+        connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, idle)
+        connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, interval)
+        connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, probes)
+
+else:
+
+    def tcp_state(descriptor: int) -> TcpState | None:
+        return None
+
+    def set_keepalives(connected: socket.socket, idle: int, interval: int, probes: int) -> None:
+        """These systems are for development."""
 
 
 # ---- writing to a pipe without blocking

@@ -64,6 +64,8 @@ SET LOCAL enable_bitmapscan = off;
 SET LOCAL jit = off
 """
 
+_SET_ROLE_SQL = "SELECT set_config('role', %(role)s, true)"
+
 _LOCK_CONFLICTS = frozenset({"55P03", "40P01", "57014"})  # lock not available, deadlock, statement cancelled
 _INSUFFICIENT_PRIVILEGE = "42501"
 _READ_ONLY = "25006"
@@ -224,6 +226,19 @@ def outermost_execute_wrapper(connection: BaseDatabaseWrapper, wrapper: Callable
     finally:
         with suppress(ValueError):  # the project has replaced the list
             connection.execute_wrappers.remove(wrapper)
+
+
+@contextmanager
+def as_login_role(connection: Connection) -> Iterator[None]:
+    """
+    Leave any assumed role for a block of the open transaction. After an error, the rollback restores it.
+
+    Sessions belong to the login role. Other roles can neither see their activity nor terminate them.
+    """
+    [(role,)] = fetch(connection, "SELECT current_setting('role')", {})
+    defer(connection, _SET_ROLE_SQL, {"role": "none"})
+    yield
+    defer(connection, _SET_ROLE_SQL, {"role": role})
 
 
 def is_session_in_transaction(connection: Connection) -> bool:

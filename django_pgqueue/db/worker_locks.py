@@ -5,6 +5,7 @@ from datetime import datetime
 from typing import Any, NamedTuple
 
 from .base import Connection, execute, fetch
+from .client import keepalives
 from .notifications import HANDOVER_CHANNEL, KEY, TABLE
 
 KEYS_SQL = f"""
@@ -42,14 +43,6 @@ MAY_CATCH_SQL = "SELECT has_language_privilege('plpgsql', 'USAGE')"
 # Unlock before notifying, so that the notified workers find the locks free.
 RELEASE_SQL = """
 SELECT pg_advisory_unlock_all(), CASE WHEN %(hand_over)s::bool THEN pg_notify(%(channel)s, '') END
-"""
-
-# By default, the server keeps the session of a vanished client, and its locks, for hours.
-KEEPALIVE_SQL = """
-SET tcp_keepalives_idle = 10;
-SET tcp_keepalives_interval = 5;
-SET tcp_keepalives_count = 3;
-SET tcp_user_timeout = 30000
 """
 
 IDENTITY_SQL = """
@@ -93,17 +86,13 @@ def resolve_keys(connection: Connection, queue_names: Sequence[str]) -> list[int
 
 def prepare(connection: Connection) -> tuple[int, datetime]:
     """Enable the server's TCP keepalives for this session, and return its identity for `end_session`."""
-    execute(connection, KEEPALIVE_SQL)
+    execute(connection, keepalives.WORKER_SQL)  # A session behind a pooler doesn't have them yet.
     [(pid, backend_start)] = _fetch_as_login_role(connection, IDENTITY_SQL, {})
     return pid, backend_start
 
 
 def _fetch_as_login_role(connection: Connection, sql: str, parameters: dict[str, Any]) -> list[tuple]:
-    """
-    Run *sql* as the login role, even if the session has assumed another role, and return its rows.
-
-    Sessions belong to the login role. Other roles can neither see their start time nor terminate them.
-    """
+    """Run *sql* in a transaction of its own, and return its rows; see `base.as_login_role`."""
     execute(connection, "BEGIN; SET LOCAL ROLE NONE")
     rows = fetch(connection, sql, parameters)
     execute(connection, "COMMIT")

@@ -3,7 +3,8 @@ Run a task and finalize its job in one transaction, so that its writes to the jo
 
 Everything runs on the task's own connection. The claim is checked without a lock when the transaction starts. The job
 row is updated last, so it is locked only briefly; if the claim was lost in the meantime, the transaction is rolled
-back. The task has left user code by then, so no interruption can arrive between that update and the COMMIT.
+back. The task has left user code by then, so no interruption can arrive between that update and the COMMIT. If the
+machine is lost there, the server ends the transaction after a timeout, because recovery skips a locked row.
 
 The isolation level is always Read Committed. At stricter levels the final update would fail whenever the lease had been
 renewed since the transaction started.
@@ -15,17 +16,22 @@ Like the worker's statements for any other job, they bypass the project's execut
 import logging
 from collections.abc import Callable
 from datetime import datetime
+from math import inf
 from typing import NamedTuple
 
+import psycopg
 from django.db import connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
+from psycopg.pq import ConnStatus
 
+from django_pgqueue.core import clock
 from django_pgqueue.core.outcomes import Claim, Succeeded
 from django_pgqueue.db.base import is_session_in_transaction, require_postgresql, run_unwrapped
 from django_pgqueue.db.fence import FENCE_OF_ONE, fences
 from django_pgqueue.db.finalize import success_statement
 from django_pgqueue.exceptions import ClaimLost, TransactionEnded
 
+from .connections import silent_failures
 from .connections.committing import is_in_test
 
 logger = logging.getLogger("django_pgqueue")
@@ -52,8 +58,17 @@ AFTER_FINALIZE_SQL = """
 SELECT set_config('search_path', current_setting('django_pgqueue.task_path'), true),
        set_config('role', current_setting('django_pgqueue.task_role'), true)
 """
+# Continues that select list. The project's own timeout stays if it is shorter.
+IDLE_TIMEOUT_SQL = """,
+       CASE WHEN current_setting('idle_in_transaction_session_timeout')::interval NOT BETWEEN '1 ms' AND '{0} s'
+            THEN set_config('idle_in_transaction_session_timeout', '{0} s', true) END
+"""
 
 ENDED_TEXT = "An atomic task must not commit or roll back its transaction."
+
+
+class LateCommit(psycopg.OperationalError):
+    """The server ended the transaction of a task that had succeeded, because the process or the network stalled."""
 
 
 class _Start(NamedTuple):
@@ -72,11 +87,13 @@ def atomically(
 
     *before_finalize* is called after *perform*, before the job row is updated.
 
-    Raise `ClaimLost` if the claim is no longer held, `TransactionEnded` if the task ended the transaction, and whatever
-    *perform* or the COMMIT raises. In each case the transaction was rolled back, unless the reply to the COMMIT was
-    lost; a later `finalize` then reads from the row what happened. Errors in ``on_commit()`` callbacks are only logged.
+    Raise `ClaimLost` if the claim is no longer held, `TransactionEnded` if the task ended the transaction,
+    `LateCommit`, and whatever *perform* or the COMMIT raises. In each case the transaction was rolled back, unless the
+    reply to the COMMIT was lost; a later `finalize` then reads from the row what happened. Errors in ``on_commit()``
+    callbacks are only logged.
     """
     is_committed = False
+    late_at = inf
 
     def mark_committed() -> None:
         nonlocal is_committed
@@ -90,11 +107,16 @@ def atomically(
         with transaction.atomic(using=database, durable=True):
             transaction.on_commit(mark_committed, using=database)  # Runs before the task's callbacks.
             start = _start(connection, claim)
+            pgconn = connection.connection.pgconn
             outcome = perform()
             before_finalize()
-            _finalize(connection, outcome, start)
-    except Exception:
+            idle_seconds = silent_failures.give_up_seconds(pgconn)
+            late_at = clock.now() + (idle_seconds or inf)
+            _finalize(connection, outcome, start, idle_seconds)
+    except Exception as error:
         if not is_committed:
+            if clock.now() > late_at and pgconn.status != ConnStatus.OK:
+                raise LateCommit("The task succeeded, but its COMMIT did not reach the database in time.") from error
             raise
         logger.exception("An on_commit() callback of job %s failed; the job is done.", claim.job_id)
     return outcome
@@ -112,14 +134,16 @@ def _start(connection: BaseDatabaseWrapper, claim: Claim) -> _Start:
     return _Start(*held[0])
 
 
-def _finalize(connection: BaseDatabaseWrapper, outcome: Succeeded, start: _Start) -> None:
+def _finalize(connection: BaseDatabaseWrapper, outcome: Succeeded, start: _Start, idle_seconds: int | None) -> None:
+    """Write *outcome*, and let the server wait for the COMMIT for *idle_seconds*."""
     if not is_session_in_transaction(connection):  # the update might commit by itself
         raise TransactionEnded(ENDED_TEXT)
     connection.validate_no_broken_transaction()
     sql, parameters = success_statement([outcome])
+    idle_timeout = IDLE_TIMEOUT_SQL.format(idle_seconds) if idle_seconds else ""
     [(started_at, *_)], _, written, _ = run_unwrapped(
         connection,
-        f"{BEFORE_FINALIZE_SQL}; {sql}; {AFTER_FINALIZE_SQL}",
+        f"{BEFORE_FINALIZE_SQL}; {sql}; {AFTER_FINALIZE_SQL}{idle_timeout}",
         {**parameters, "start_role": start.role, "start_path": start.search_path},
     )
     if started_at != start.at:

@@ -4,7 +4,7 @@ The health checks behind ``manage.py pgqueue_health``.
 `run_checks` returns within DEADLINE_SECONDS, even if the database is unavailable or its tables are locked. A failed
 check carries the message and remedy from `problems`.
 
-    database   The database is reachable and has the tables.
+    database   The database is reachable and has the tables, and no worker's commit is waiting for a standby.
     paused     Lists a paused queue. It always passes, and the queue's jobs do not count as waiting.
                The checks ``paused_task``, ``paused_group`` and ``limit_override`` list those in the same way.
     workers    Every queue has a live worker.
@@ -48,6 +48,7 @@ from django_pgqueue.problems.problem import Problem, Severity, incomplete_check
 from django_pgqueue.problems.scope import MAX_WAIT_SECONDS as MAX_WAIT_SECONDS
 from django_pgqueue.problems.scope import Scope as Scope
 from django_pgqueue.problems.scope import interval_of, schedule_tolerance
+from django_pgqueue.problems.standby import hanging_commits
 from django_pgqueue.problems.workers import loop_ages
 
 # The problem kinds that fail each check.
@@ -92,6 +93,7 @@ class _Facts(NamedTuple):
     task_pauses: list[paused_tasks.PausedTask] = []
     overrides: list[Problem] = []
     future_times: list[Problem] = []
+    standby: Problem | None = None
 
 
 def run_checks(scope: Scope) -> list[Check]:
@@ -124,6 +126,8 @@ def _read(scope: Scope) -> _Facts:
         try:
             with session.transaction(STATEMENT_SECONDS) as connection:
                 reported = health.reported_workers(connection)
+                if problem := hanging_commits(connection):
+                    return _Facts(standby=problem)
         except psycopg.Error as error:
             return _Facts(error, locked_by=_locked_by(session, error))
         workers = scope.live_workers(reported)
@@ -186,6 +190,9 @@ def _pauses(scope: Scope, session: Session) -> list[QueuePause]:
 def _checks(scope: Scope, facts: _Facts) -> Iterator[Check]:
     if facts.error is not None:
         yield Check("database", False, _error_message(facts.error, facts.locked_by))
+        return
+    if facts.standby is not None:
+        yield Check("database", False, f"{facts.standby.text} {facts.standby.remedy}")
         return
     yield Check("database", True, "The database is reachable.")
     for pause in facts.pauses:

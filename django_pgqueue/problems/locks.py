@@ -6,7 +6,7 @@ from django.utils.translation import gettext, ngettext
 
 from django_pgqueue.core.formatting import format_duration
 from django_pgqueue.db.monitoring.health import LongRunning, ReportedWorker
-from django_pgqueue.db.monitoring.locks import TASK_SESSION, Session, Wait
+from django_pgqueue.db.monitoring.locks import Session, Wait, task_session
 
 from .problem import Problem, Severity, jobs_page, quoted, with_command
 
@@ -74,11 +74,6 @@ def locked_tables(holders: Sequence[Session]) -> Problem:
         text % {"holder": describe_session(holders[0])},
         _remedy(holders[0], after=f"{remedy} "),
     )
-
-
-def task_session(claimed_by: str) -> str:
-    """Return the ``application_name`` of the task connections of the child that claims jobs as *claimed_by*."""
-    return f"{TASK_SESSION} {claimed_by.rpartition(':')[2].partition('/')[0]}"
 
 
 def describe_session(session: Session) -> str:

@@ -12,8 +12,8 @@ import re
 import psycopg
 import pytest
 
+from django_pgqueue.db import child_sessions, effects, expiry, leases, pruning
 from django_pgqueue.db import claim as claiming
-from django_pgqueue.db import effects, expiry, leases, pruning
 from django_pgqueue.db import enqueue as enqueueing
 from django_pgqueue.db import finalize as finalizing
 from django_pgqueue.db import scan as scan
@@ -494,6 +494,10 @@ def test_expired_leases_are_read_off_the_index_of_running_jobs(table, lookback):
     for plan in table.plans(leases.EXPIRED_SQL, parameters):
         [scan] = [node for node in plan.nodes if node.get("Index Name") == RUNNING]
         assert "lease_until" in scan["Index Cond"], plan
+
+
+def test_the_owners_of_jobs_are_read_off_the_index_of_running_jobs(table):
+    check(table, child_sessions.OWNERS_SQL, {}, job=[RUNNING], buffers=5_000, sort=True)
 
 
 def test_the_jobs_of_an_owner_are_read_off_the_index_of_running_jobs(table):

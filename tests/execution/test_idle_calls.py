@@ -28,7 +28,7 @@ def opened(monkeypatch):
     found = []
     connection.ensure_connection()
     monkeypatch.setattr(psycopg, "connect", connect)
-    monkeypatch.setattr(logins, "is_pooled", lambda connection: True)
+    monkeypatch.setattr(logins, "is_pooled", lambda connection, if_direct: True)
     monkeypatch.setattr(idle_calls, "_may_call", {})
     monkeypatch.setattr(idle_calls, "_used_aliases", {})
     return found
@@ -127,7 +127,7 @@ def test_a_poolers_session_is_left_only_to_a_task_that_used_one(make_slots, open
         assert ended(submit(slots, task)).error is None
         return bool(idle)
 
-    monkeypatch.setattr(logins, "is_pooled", lambda connection: is_pooled)
+    monkeypatch.setattr(logins, "is_pooled", lambda connection, if_direct: is_pooled)
     slots = make_slots(1, reuse=Reuse(reuse))
     ended(submit(slots, examine))
     runs = [("orm", True), ("api", False), ("orm", True), ("api", False), ("orm", False), ("orm", False)]

@@ -28,7 +28,7 @@ def _pool(caplog):
 
 @pytest.fixture
 def pooler(monkeypatch):
-    monkeypatch.setattr(logins, "is_pooled", lambda connection: True)
+    monkeypatch.setattr(logins, "is_pooled", lambda connection, if_direct: True)
 
 
 @pytest.fixture

@@ -40,6 +40,7 @@ TESTS = {
     "db/controls/paused_tasks.py": ("db/test_paused_tasks.py", "commands/test_paused_tasks.py"),
     "db/finalize.py": _OUTCOMES,
     "db/leases.py": (*_LEASES, _NOTIFICATIONS),
+    "db/child_sessions.py": ("worker/maintenance/test_left_sessions.py",),
     "db/pruning.py": _PRUNING,
     "sql/pruning_1.sql": _PRUNING,
     "db/expiry.py": _EXPIRY,

@@ -96,16 +96,18 @@ def row(job_id: int, *columns: str) -> tuple:
     return Job.objects.values_list(*columns).get(pk=job_id)
 
 
-def wait_until(condition: Callable[[], Any], what: str = "", max_poll_seconds: float = 0.3) -> Any:
+def wait_until(
+    condition: Callable[[], Any], what: str = "", max_poll_seconds: float = 0.3, patience: float | None = None
+) -> Any:
     """
-    Return the first truthy result of *condition*. Fail after PATIENCE_SECONDS.
+    Return the first truthy result of *condition*. Fail after *patience* seconds, by default PATIENCE_SECONDS.
 
     The interval between calls grows to a twentieth of the time waited, up to *max_poll_seconds*.
     """
-    began = time.monotonic()
+    began, patience = time.monotonic(), patience or PATIENCE_SECONDS
     while not (result := condition()):
-        if (waited := time.monotonic() - began) > PATIENCE_SECONDS:
-            raise AssertionError(f"timed out after {PATIENCE_SECONDS} s waiting for {what or condition}")
+        if (waited := time.monotonic() - began) > patience:
+            raise AssertionError(f"timed out after {patience} s waiting for {what or condition}")
         time.sleep(min(max(waited / 20, POLL_SECONDS), max_poll_seconds))
     return result
 

@@ -41,10 +41,12 @@ from django_pgqueue.db.claim import CLAIM_EXPRESS_FIRST_SQL, CLAIM_FROM_ONE_SQL,
 from django_pgqueue.db.finalize import SUCCEED_ONE_SQL
 from django_pgqueue.db.limits.admission import ADMIT_SQL, TAKE_SQL
 from django_pgqueue.db.limits.state import STATE_SQL
+from django_pgqueue.db.monitoring import standby
 from django_pgqueue.db.scan import SCAN_AHEAD_SQL, SCAN_QUEUES_AHEAD_SQL, SCAN_QUEUES_SQL, SCAN_SQL
 
+from . import keepalives
 from .pipeline import Pipeline, Statement
-from .reconnect import LONGEST_PAUSE_SECONDS, MAX_JITTER, RejectedOptions, Rejections, migrate_command
+from .reconnect import LONGEST_PAUSE_SECONDS, MAX_JITTER, RejectedOptions, Rejections, StandbyWait, migrate_command
 
 MAX_CONNECT_SECONDS = 20  # for all hosts together, because leases keep running down in the meantime
 MIN_CONNECT_SECONDS = 2  # per host; libpq's own minimum
@@ -77,19 +79,10 @@ SETTINGS_AND_IDENTITY_SQL = f"{SETTINGS_SQL}, {_IDENTITY}"
 POOLED_SQL = """
 SELECT is_pooled,
        CASE WHEN is_pooled AND starts_with(current_setting('application_name'), 'pgqueue ')
-            THEN set_config('application_name', NULL, false) END
+            THEN set_config('application_name', NULL, false) END,
+       CASE WHEN NOT is_pooled THEN {if_direct} END
   FROM (SELECT pg_backend_pid() <> %(process_id)s::bigint) AS session (is_pooled)
 """
-
-# Detect a network failure well before a lease expires.
-_DEFAULTS: dict[str, Any] = {
-    "connect_timeout": 10,
-    "keepalives": 1,
-    "keepalives_idle": 10,
-    "keepalives_interval": 5,
-    "keepalives_count": 3,
-    "tcp_user_timeout": 30_000,
-}
 
 
 class WatchedConnection(psycopg.Connection):
@@ -399,7 +392,7 @@ class Session:
         # Drop Django's adapters and cursor settings. `WatchedConnection` decides which statements to prepare.
         for name in ("autocommit", "context", "cursor_factory", "prepare_threshold"):
             parameters.pop(name, None)
-        parameters = {**_DEFAULTS, **parameters, "application_name": self._application_name}
+        parameters = {**keepalives.WORKER_OPTIONS, **parameters, "application_name": self._application_name}
         parameters["connect_timeout"] = _connect_seconds(parameters, self.limit_seconds)
         if self._writes and may_reach_standby(parameters):
             parameters["target_session_attrs"] = "read-write"
@@ -420,18 +413,34 @@ class Session:
             if not is_pooled(connection):
                 if self._role:
                     self.identify()
-                execute(connection, SESSION_SQL)
+                execute(connection, f"{SESSION_SQL}; {keepalives.WORKER_SQL}")
                 fetch(connection, TIMEOUTS_SQL, _limits(self.limit_seconds, is_local=False))
                 connection.is_direct = True
+            if self._writes:
+                _check_standby(connection)
         except psycopg.Error:
             connection.close()
             raise
         return connection
 
 
-def is_pooled(connection: psycopg.Connection) -> bool:
-    """Return whether a pooler is in use: the backend's pid differs from the one reported at connection time."""
-    return fetch(connection, POOLED_SQL, {"process_id": connection.info.backend_pid})[0][0]
+def _check_standby(connection: WatchedConnection) -> None:
+    """Raise while commits hang. Each further one would leave another session behind, until the server is full."""
+    if names := standby.required_names(connection):
+        with connection.transaction_block([(BEGIN_SQL, {})]):
+            seconds = standby.seconds_waited(connection)
+        if seconds is not None:
+            raise StandbyWait(names)
+
+
+def is_pooled(connection: psycopg.Connection, if_direct: str = "") -> bool:
+    """
+    Return whether a pooler is in use: the backend's pid differs from the one reported at connection time.
+
+    If none is, the same statement evaluates the SQL expression *if_direct*.
+    """
+    statement = POOLED_SQL.format(if_direct=if_direct or "NULL")
+    return fetch(connection, statement, {"process_id": connection.info.backend_pid})[0][0]
 
 
 def disable_django_pools() -> None:

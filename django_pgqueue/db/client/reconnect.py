@@ -60,6 +60,13 @@ class RejectedOptions(psycopg.ProgrammingError):
         )
 
 
+class StandbyWait(psycopg.OperationalError):
+    """Commits are waiting for the synchronous standbys *names*, so the database counts as unavailable."""
+
+    def __init__(self, names: str) -> None:
+        super().__init__(f"commits are waiting for a synchronous standby; synchronous_standby_names is {names!r}")
+
+
 class Outage:
     """
     Track consecutive failures: compute the retry delays, and log one line at the start and one at the end.
@@ -72,6 +79,7 @@ class Outage:
         self._lowest_level = level
         self._level = level
         self._since: float | None = None
+        self._has_named_standby = False
         self._delay = DoublingDelay(FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS)
 
     def failed(self, error: BaseException) -> float:
@@ -82,6 +90,9 @@ class Outage:
             self._level = self._lowest_level if is_unavailable else max(self._lowest_level, logging.WARNING)
             exc_info = None if isinstance(error, psycopg.Error) else error
             logger.log(self._level, "%s Retrying.", describe(error), exc_info=exc_info)
+        elif isinstance(error, StandbyWait) and not self._has_named_standby:  # The first error was only a timeout.
+            logger.log(self._level, "%s Retrying.", describe(error))
+        self._has_named_standby |= isinstance(error, StandbyWait)
         return self._delay.next() * random.uniform(MIN_JITTER, MAX_JITTER)
 
     def recovered(self) -> None:
@@ -89,6 +100,7 @@ class Outage:
         if self._since is not None:
             logger.log(self._level, "The database is available again after %.1f s.", time.monotonic() - self._since)
             self._since = None
+            self._has_named_standby = False
             self._delay.reset()
 
 

@@ -69,6 +69,11 @@ class Wait(NamedTuple):
     seconds: float
 
 
+def task_session(claimed_by: str) -> str:
+    """Return the ``application_name`` of the task connections of the child that claims jobs as *claimed_by*."""
+    return f"{TASK_SESSION} {claimed_by.rpartition(':')[2].partition('/')[0]}"
+
+
 def waits(connection: Connection, longer_than: float) -> list[Wait]:
     """Return the lock waits of more than *longer_than* seconds, grouped by root blocker, most waiters first."""
     rows = fetch(connection, WAITS_SQL, {"longer_than": longer_than})

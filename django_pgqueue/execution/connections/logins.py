@@ -24,7 +24,7 @@ from django_pgqueue.db.client.poolers import tenant_aliases
 from django_pgqueue.db.monitoring import capacity
 from django_pgqueue.db.monitoring.locks import TASK_SESSION
 
-from . import agent_proxies
+from . import agent_proxies, silent_failures
 from .connection_limit import Address
 from .sessions import PoolerSession, SessionRequest, TaskSession
 
@@ -50,7 +50,7 @@ _explained: set[tuple[str, str]] = set()
 def log_in(driver: ModuleType, request: SessionRequest, reuse: Reuse) -> Any:
     """Return a connection to a new session. If that may be in the pool, `sessions.session_of` returns it."""
     opened_at = clock.now()
-    parameters = request.parameters
+    parameters = silent_failures.with_connect_timeout(request.parameters)
     address = Address.of(parameters)
     if address in _poolers and str(parameters.get("application_name")).startswith(TASK_SESSION):
         parameters = {**parameters, "application_name": None}  # See `db.client.connection.POOLED_SQL`.
@@ -70,7 +70,8 @@ def log_in(driver: ModuleType, request: SessionRequest, reuse: Reuse) -> Any:
 
 def _attach_session(connection: Any, request: SessionRequest, reuse: Reuse, opened_at: float) -> str:
     """Give a new *connection* the session that suits it, if any. Return why it will be closed after its job, or ""."""
-    session_class = _session_class(connection, Address.of(request.parameters))
+    keepalives_sql = silent_failures.watch(connection.pgconn)
+    session_class = _session_class(connection, Address.of(request.parameters), keepalives_sql)
     if request.has_own_pool:
         return "its backend has a pool of its own, which resets no sessions." if reuse is not Reuse.NEVER else ""
     if reuse is Reuse.NEVER:
@@ -81,7 +82,7 @@ def _attach_session(connection: Any, request: SessionRequest, reuse: Reuse, open
     if (proxies := agent_proxies.templates_of(connection)) is None:
         return f"its connections are wrapped in {proxy_name}, which the worker can't copy."
     is_kept = reuse is Reuse.ALWAYS or (session_class is TaskSession and not proxies)
-    session_class(connection, request, proxies, opened_at, is_kept=is_kept).attach(connection)
+    session_class(connection, request, proxies, opened_at, keepalives_sql, is_kept=is_kept).attach(connection)
     if is_kept:
         return ""
     if session_class is PoolerSession:  # Only the listener knows the mode, so any advice comes from there.
@@ -95,11 +96,11 @@ def _attach_session(connection: Any, request: SessionRequest, reuse: Reuse, open
     return f'{reason} To reset and reuse their sessions, set the option REUSE_CONNECTIONS to "always".'
 
 
-def _session_class(connection: psycopg.Connection[Any], address: Address) -> type[TaskSession] | None:
+def _session_class(connection: psycopg.Connection[Any], address: Address, if_direct: str) -> type[TaskSession] | None:
     """Return the class for the session of a new *connection*, or ``None`` if a pooler can't be detected."""
     if address not in _poolers:
         with _probing(connection):
-            if not is_pooled(connection):
+            if not is_pooled(connection, if_direct):
                 return TaskSession
             _poolers.add(address)
     return PoolerSession if address in _poolers else None

@@ -130,13 +130,14 @@ class TaskSession:
     """
     The server session of a *connection* that was just opened for *request*, and what is needed to wrap it in new ones.
 
-    Unless it *is_kept*, it may wait in the pool only until a task has used it.
+    Unless it *is_kept*, it may wait in the pool only until a task has used it. Each reset evaluates *keepalives_sql*.
     """
 
     __slots__ = (
         "_binder",
         "_connection_class",
         "_is_resetting",
+        "_keepalives_sql",
         "_opened_at",
         "_proxies",
         "_traced_cursor_class",
@@ -154,6 +155,7 @@ class TaskSession:
         request: SessionRequest,
         proxies: list[ProxyTemplate],
         opened_at: float,
+        keepalives_sql: str,
         *,
         is_kept: bool,
     ) -> None:
@@ -164,6 +166,7 @@ class TaskSession:
         self.slow_resets = 0
         self.unused_connection: psycopg.Connection[Any] | None = None  # The first one, if Django hasn't received it.
         self._opened_at = opened_at
+        self._keepalives_sql = keepalives_sql
         self._is_resetting = False
         self._binder: psycopg.ClientCursor[Any] | None = None
         self._connection_class = connection.__class__  # A proxy forwards this.
@@ -232,7 +235,7 @@ class TaskSession:
 
     def reset(self, time_zone: str | None) -> bool:
         """Send the reset statement and return whether that succeeded. `is_ready` reads the result."""
-        statement = _reset_statement(time_zone)
+        statement = _reset_statement(time_zone, self._keepalives_sql)
         if self.pgconn.transaction_status != TransactionStatus.IDLE:
             statement = b"ROLLBACK; " + statement
         self.idle_since, self._is_resetting = clock.now(), True
@@ -299,8 +302,9 @@ class PoolerSession(TaskSession):
 
 
 @lru_cache
-def _reset_statement(time_zone: str | None) -> bytes:
-    return sql.SQL(RESET_SQL).format(time_zone=sql.Literal(time_zone)).as_bytes(None)
+def _reset_statement(time_zone: str | None, keepalives_sql: str) -> bytes:
+    statement = sql.SQL(RESET_SQL).format(time_zone=sql.Literal(time_zone)).as_bytes(None)
+    return statement + f", {keepalives_sql}".encode() if keepalives_sql else statement
 
 
 def _last_result(pgconn: abc.PGconn) -> abc.PGresult | None:

@@ -23,7 +23,7 @@ from django_pgqueue.db.client.connection import Session
 from django_pgqueue.db.client.reconnect import log_rejected_burst
 from django_pgqueue.db.controls import paused_tasks
 from django_pgqueue.exceptions import ClaimLost, Interrupted, Interruption, TaskCancelled
-from django_pgqueue.execution.connections import session_pool
+from django_pgqueue.execution.connections import session_pool, silent_failures
 from django_pgqueue.worker.claiming.claimer import Claimer
 from django_pgqueue.worker.claiming.owner_names import OwnerNames
 from django_pgqueue.worker.claiming.prefetch import Prefetch
@@ -240,6 +240,7 @@ class Child:
         self._claim_table.set_vitals(interpreter_alive_at=now, login_rejected_at=now if self._rejection else 0.0)
         restore_loggers()
         self._monitor.check(takes_jobs=self.loop.takes_jobs)
+        silent_failures.close_lost(renewed_at=self._claim_table.vital("claims_until") - self._config.lease)
         if self._session.is_waiting or self._login.session.is_waiting:
             self._claim_table.set_vitals(loop_alive_at=now)  # waiting for the database is not a hang; it has a timeout
         if self._is_suspect and self._deadlock.check(self.loop.jobs.unfinished()):

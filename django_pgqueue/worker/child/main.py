@@ -22,6 +22,7 @@ from django_pgqueue.core.outcomes import ErrorRecord
 from django_pgqueue.core.queues import worker_name_from_owner
 from django_pgqueue.core.system import register_at_fork, take_over_stdin
 from django_pgqueue.execution import startup
+from django_pgqueue.execution.connections import silent_failures
 from django_pgqueue.signals import worker_process_started
 from django_pgqueue.worker import launch, private_names, system
 from django_pgqueue.worker.config import WorkerConfig
@@ -96,6 +97,7 @@ def _serve(commands: TextIO, handover: Handover | None) -> NoReturn:
     log_advice(config)
     discard_connections()
     name_task_sessions(start.owner)
+    silent_failures.install(config.lease)
     stack_file = None if stacks is None else StackFile(stacks)
     enable_dumps = (lambda: None) if stack_file is None else stack_file.enable_dumps
     enable_dumps()

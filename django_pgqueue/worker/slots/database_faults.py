@@ -1,8 +1,8 @@
 """
 Keep database faults from using up a job's attempts.
 
-The attempt is refunded if no connection became available, if the jobs database refused the login, or if the server is
-no longer the primary.
+The attempt is refunded if no connection became available, if the jobs database refused the login, if the server is
+no longer the primary, or if it stopped waiting for the COMMIT of an atomic task.
 """
 
 import time
@@ -17,6 +17,7 @@ from django_pgqueue.core.outcomes import Cancelled, DatabaseFault, Failed, Relea
 from django_pgqueue.core.text import one_line
 from django_pgqueue.db.base import is_read_only
 from django_pgqueue.exceptions import Cancel, Fail
+from django_pgqueue.execution.atomic import LateCommit
 from django_pgqueue.execution.attempt import FinishedAttempt
 from django_pgqueue.execution.connections import logins, read_only, session_pool, sessions
 from django_pgqueue.execution.connections.committing import is_from_second_connection
@@ -63,6 +64,8 @@ def _find_fault(error: BaseException, database: str, attempted: FinishedAttempt)
     for link in _causes(error):
         if isinstance(link, NoConnection):
             return DatabaseFault.NO_CONNECTION, str(link)
+        if isinstance(link, LateCommit):
+            return DatabaseFault.LATE_COMMIT, str(link)
         if type(link) is psycopg.OperationalError and any(message in str(link) for message in NO_PRIMARY_MESSAGES):
             return DatabaseFault.READ_ONLY, READ_ONLY_MESSAGE
         if logins.is_refused_login(link, database):

@@ -389,3 +389,17 @@ def tell_trace():
 @task
 async def tell_trace_async():
     return _trace_id()
+
+
+@task(takes_context=True)
+def lock_and_fork(context, key):
+    """Take the advisory lock *key*. In the first attempt, also fork a process that has a session of its own."""
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT pg_advisory_lock(%s)", [key])
+    if context.attempt > 1:
+        return
+    if os.fork() == 0:
+        own = connection.copy()
+        with own.cursor() as cursor:
+            cursor.execute(f"INSERT INTO {Mark._meta.db_table} (note, made_by) VALUES ('forked', '')")
+    threading.Event().wait()

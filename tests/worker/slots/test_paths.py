@@ -16,6 +16,7 @@ from django_pgqueue import Cancel, Fail, Retry, Snooze
 from django_pgqueue.compat import task_started
 from django_pgqueue.core.outcomes import Cancelled, Failed, Released, Retried, Snoozed, Succeeded
 from django_pgqueue.exceptions import ClaimLost, Interrupted, TaskCancelled, TaskTimeout
+from django_pgqueue.execution.atomic import LateCommit
 from django_pgqueue.execution.connections.connection_limit import NoConnection
 from django_pgqueue.execution.current import current
 from django_pgqueue.worker.slots.stacks import format_job_stack
@@ -85,6 +86,7 @@ def test_outcomes(path):
         (raising(Cancel("no")), Cancelled),
         (raising(Snooze(5)), Snoozed),
         (raising(NoConnection("The database's fault.")), Released),
+        (raising(LateCommit("The network's fault.")), Released),
     ]
 
     assert [type(path.run(function).outcome) for function, _ in expected] == [outcome for _, outcome in expected]

@@ -11,9 +11,10 @@ from typing import Any, cast
 
 from django_pgqueue.compat import task_backends
 from django_pgqueue.core.outcomes import ErrorRecord
+from django_pgqueue.core.system import register_at_fork
 from django_pgqueue.db.base import may_reach_standby
 from django_pgqueue.db.client.connection import disable_django_pools
-from django_pgqueue.db.monitoring.locks import TASK_SESSION
+from django_pgqueue.db.monitoring.locks import task_session
 from django_pgqueue.worker.config import WorkerConfig
 from django_pgqueue.worker.launch import Handover, Project
 from django_pgqueue.worker.logs import configure_logging
@@ -130,12 +131,29 @@ def _adapt_databases(config: WorkerConfig) -> None:
 
 
 def name_task_sessions(owner: str) -> None:
-    """Derive a default ``application_name`` from *owner*, so that operators can tell which child waits for a lock."""
+    """
+    Derive a default ``application_name`` from *owner*.
+
+    It tells operators which child waits for a lock, and tells recovery which sessions to end. A process that a task
+    forks may be meant to outlive the child, so the sessions that it opens get another name.
+    """
     from django.db import connections
 
-    for alias, settings in connections.settings.items():
-        if connections[alias].vendor == "postgresql" and "PGAPPNAME" not in os.environ:
-            settings["OPTIONS"].setdefault("application_name", f"{TASK_SESSION} {owner.rpartition(':')[2]}")
+    name = task_session(owner)
+    named = [
+        settings["OPTIONS"]
+        for alias, settings in connections.settings.items()
+        if connections[alias].vendor == "postgresql"
+        and "PGAPPNAME" not in os.environ
+        and "application_name" not in settings["OPTIONS"]
+    ]
+
+    def rename(application_name: str) -> None:
+        for options in named:
+            options["application_name"] = application_name
+
+    rename(name)
+    register_at_fork(after_in_child=lambda: rename(f"{name} fork"))
 
 
 def discard_connections() -> None:

@@ -1,0 +1,123 @@
+"""
+Give the connections of tasks the timeouts of `db.client.keepalives`, and close those whose server has gone silent.
+
+Keepalives cover a connection only while all its data is acknowledged. If a task sends a query to a lost server, the
+kernel resends it for 15 minutes. So the child's watchdog asks the kernel whether each server still acknowledges
+packets. One that is slow, or that has stopped reading, does.
+
+The kernel doubles the pause before each resend, so a connection can stay silent for long after an outage. Once the
+worker's heartbeat gets through again, the connection therefore gets one more try.
+"""
+
+import logging
+import os
+import socket
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import psycopg
+from psycopg.pq.abc import PGconn
+
+from django_pgqueue.core import clock, system
+from django_pgqueue.db.client import keepalives
+
+logger = logging.getLogger("django_pgqueue")
+
+
+@dataclass(slots=True)
+class _Silence:
+    """Packets have gone unanswered *since* a monotonic time. The counts are of those packets."""
+
+    since: float
+    count_at_last_check: int = 0
+    count_at_heartbeat: int | None = None
+
+
+@dataclass(slots=True)
+class _Watch:
+    """Decides when a connection has been silent for too long."""
+
+    give_up_seconds: int
+    silence: _Silence | None = None
+
+    def is_lost(self, state: system.TcpState, now: float, renewed_at: float) -> bool:
+        if not state.unanswered:
+            self.silence = None
+            return False
+        if self.silence is None or now - state.seconds_since_answer > self.silence.since:
+            self.silence = _Silence(now)
+        silence = self.silence
+        if silence.count_at_heartbeat is None and renewed_at > silence.since:
+            silence.count_at_heartbeat = state.unanswered
+        # The last check's count, because the answer to a newer packet may be on its way.
+        has_had_try = silence.count_at_heartbeat is None or silence.count_at_last_check > silence.count_at_heartbeat
+        silence.count_at_last_check = state.unanswered
+        return has_had_try and now - silence.since > self.give_up_seconds
+
+
+_lease: float | None = None  # Only a worker's child sets it.
+_watches: WeakKeyDictionary[PGconn, _Watch] = WeakKeyDictionary()
+
+
+def install(lease: float) -> None:
+    """Apply the timeouts for leases of *lease* seconds to the connections that this process opens from now on."""
+    global _lease
+    _lease = lease
+
+
+def with_connect_timeout(parameters: dict[str, Any]) -> dict[str, Any]:
+    """Return the connection *parameters* with a timeout for a server that is lost before or during the login."""
+    if _lease is None or "PGCONNECT_TIMEOUT" in os.environ or parameters.get("keepalives") in (0, "0"):
+        return parameters
+    return {"connect_timeout": keepalives.connect_seconds(_lease), **parameters}
+
+
+def watch(pgconn: PGconn) -> str:
+    """Apply the client's timeouts to the new *pgconn*. Return the SQL expression that applies the server's, or ""."""
+    if _lease is None:
+        return ""
+    # Unlike the parameters from DATABASES, these include the environment and a service file.
+    options = {each.keyword.decode(): each.val.decode(errors="replace") for each in pgconn.info if each.val}
+    if (timeouts := keepalives.for_task(_lease, options)) is None:
+        return ""
+    _watches[pgconn] = _Watch(timeouts.give_up_seconds)
+    with system.duplicate_socket(pgconn.socket) as copy:
+        if copy.family not in (socket.AF_INET, socket.AF_INET6):
+            return ""
+        if timeouts.client is not None:
+            system.set_keepalives(copy, *timeouts.client)
+    return "" if timeouts.server is None else keepalives.SERVER_SQL.format(**timeouts.server._asdict())
+
+
+def give_up_seconds(pgconn: PGconn) -> int | None:
+    """Return how long either side of *pgconn* should wait for the other, or ``None`` if there is no limit."""
+    return None if (found := _watches.get(pgconn)) is None else found.give_up_seconds
+
+
+def close_lost(renewed_at: float) -> None:
+    """Call this about once a second. The worker last renewed its leases at the monotonic time *renewed_at*."""
+    for reference in _watches.keyrefs():  # A copy, because other threads add to it.
+        if (pgconn := reference()) is None or (found := _watches.get(pgconn)) is None:
+            continue
+        with suppress(psycopg.Error, OSError):  # It has been closed.
+            state = system.tcp_state(pgconn.socket)
+            if state is not None and found.is_lost(state, clock.now(), renewed_at):
+                _close(pgconn, found.give_up_seconds)
+
+
+def _close(pgconn: PGconn, seconds: int) -> None:
+    """Make the query that is waiting on *pgconn*, or else the next one, fail."""
+    descriptor, database, host = pgconn.socket, pgconn.db, pgconn.host
+    # Use a duplicate, because libpq closes its own descriptor when it reads the end of the stream.
+    with system.duplicate_socket(descriptor) as copy:
+        if pgconn.socket == descriptor:  # Otherwise the number may have been reused before dup().
+            del _watches[pgconn]
+            logger.warning(
+                "Closing a task's connection to the database %r, because %s has not responded for over %d s.",
+                database.decode(errors="replace"),
+                host.decode(errors="replace"),
+                seconds,
+            )
+            system.abort_connection(copy)

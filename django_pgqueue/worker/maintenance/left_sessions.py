@@ -1,0 +1,61 @@
+"""
+Release the locks of a child whose jobs were recovered, because their retries would wait for them.
+
+The server ends a session when its socket closes. That doesn't happen if the child's machine is lost, if the child is
+suspended, or if a process that a task has forked outlives it. A running query doesn't notice it either.
+
+Sessions that can't be ended here are left to the server's keepalives; see `db.client.keepalives`.
+"""
+
+import logging
+from collections.abc import Collection, Sequence
+
+import psycopg
+
+from django_pgqueue.db import child_sessions
+from django_pgqueue.db.child_sessions import Ended
+from django_pgqueue.db.leases import Running
+from django_pgqueue.db.monitoring.locks import task_session
+
+from .session import MaintenanceSession
+
+logger = logging.getLogger("django_pgqueue")
+
+LAST_STATEMENT_SECONDS = 1.0  # A dead child's last statement may be recording an effect.
+
+
+def end_after_death(session: MaintenanceSession, owner: str, application_name: str) -> bool:
+    """End the sessions of this worker's dead child *owner*. Return whether that is complete."""
+    names = [task_session(owner), application_name]
+    return not _end(session, names, LAST_STATEMENT_SECONDS, in_any_database=True).spared
+
+
+def end_after_expiry(session: MaintenanceSession, recovered: Sequence[Running], expired_seconds: float) -> None:
+    """
+    End the task sessions of the children that held the *recovered* jobs, whose leases expired *expired_seconds* ago.
+
+    Such a child may be alive. It is left alone while it has any running job, and so is a session that it has used since
+    the expiry, perhaps for a new job. Other databases are left alone because this one may be a copy, whose rows name
+    the live children of the original.
+    """
+    with session.single() as connection:
+        names = {task_session(job.claimed_by) for job in recovered} - child_sessions.names_with_running_jobs(connection)
+    if names:
+        _end(session, names, expired_seconds, in_any_database=False)
+
+
+def _end(session: MaintenanceSession, names: Collection[str], unused_seconds: float, *, in_any_database: bool) -> Ended:
+    if not session.connection.is_direct:  # A pooler may have given those sessions to other clients.
+        return Ended()
+    try:
+        with session.transaction() as connection:
+            result = child_sessions.end(connection, names, unused_seconds, in_any_database=in_any_database)
+    except psycopg.errors.InsufficientPrivilege:
+        logger.warning(
+            "The sessions of a dead child may still hold locks. To let workers end them, grant this role EXECUTE on "
+            "pg_terminate_backend()."
+        )
+        return Ended()
+    if result.ended:
+        logger.info("Ended %d session(s) that a dead or unresponsive child had left open.", result.ended)
+    return result

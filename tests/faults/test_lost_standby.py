@@ -1,0 +1,118 @@
+"""While a synchronous standby is down, workers leave no further sessions, and everything names the cause."""
+
+import os
+from contextlib import closing, contextmanager
+
+import psycopg
+import pytest
+from django.db import connection
+
+from django_pgqueue.db.client.connection import Session
+from django_pgqueue.db.client.reconnect import StandbyWait
+from django_pgqueue.db.monitoring import standby
+from django_pgqueue.models import Job
+from django_pgqueue.monitoring import doctor, health
+from tests.support.app.tasks import nothing
+from tests.support.helpers import InThread, database_alias, enqueue, here, wait_until
+from tests.support.roles import worker_role  # noqa: F401
+from tests.support.workers import OFTEN
+
+pytestmark = [
+    pytest.mark.django_db(transaction=True),
+    pytest.mark.system,
+    pytest.mark.usefixtures("in_english"),
+    pytest.mark.skipif("DATABASE_URL" in os.environ, reason="reconfigures the whole server"),
+]
+
+WAITING = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
+SYNCHRONOUS = {"options": "-c synchronous_commit=on"}
+
+
+@contextmanager
+def absent_standby():
+    """The suite's own sessions commit asynchronously, so only those that ask for it wait."""
+    here("SET synchronous_commit = off")
+    here("ALTER SYSTEM SET synchronous_standby_names = 'absent'")
+    here("SELECT pg_reload_conf()")
+    try:
+        wait_until(lambda: here("SHOW synchronous_standby_names") == [("absent",)])
+        here("CHECKPOINT")  # The checkpointer tells the other processes that there is a standby to wait for.
+        yield
+    finally:
+        here("ALTER SYSTEM RESET synchronous_standby_names")
+        here("SELECT pg_reload_conf()")
+        wait_until(lambda: here("SHOW synchronous_standby_names") == [("",)] and here(WAITING) == [(0,)])
+
+
+@contextmanager
+def hanging_commit(name, **changes):
+    parameters = {**connection.get_connection_params(), **SYNCHRONOUS, "application_name": name, **changes}
+    with closing(psycopg.connect(**parameters, autocommit=True)) as waiting:
+        with absent_standby():
+            commit = InThread(lambda: waiting.execute("CREATE TABLE written (); DROP TABLE written"))
+            wait_until(lambda: here(WAITING) == [(1,)], "the commit to hang")
+            yield
+        commit.result()
+
+
+def is_refused(writes=True, **options):
+    with database_alias("worker", **options), closing(Session("worker", "pgqueue test", writes=writes)) as session:
+        try:
+            return session.connection.closed
+        except StandbyWait as error:
+            return "'absent'" in str(error)
+
+
+def test_a_worker_opens_no_session_that_would_hang_too(monkeypatch, worker_role):  # noqa: F811
+    with hanging_commit("pgqueue child 1 abc"):
+        assert not is_refused(**SYNCHRONOUS), "a brief wait is normal"
+        monkeypatch.setattr(standby, "HANGING_SECONDS", 0.0)
+
+        assert is_refused(**SYNCHRONOUS)
+        assert is_refused(**SYNCHRONOUS, assume_role=worker_role.name)
+        assert not is_refused(**SYNCHRONOUS, writes=False)
+        assert not any(is_refused(options=f"-c synchronous_commit={level}") for level in ("local", "off"))
+    assert not is_refused(**SYNCHRONOUS)
+
+
+@pytest.mark.parametrize(
+    ("name", "changes"), [("shop", {}), ("pgqueue task abc", {}), ("pgqueue child 1 abc", {"dbname": "postgres"})]
+)
+def test_the_commits_of_others_do_not_stop_a_worker(monkeypatch, name, changes):
+    monkeypatch.setattr(standby, "HANGING_SECONDS", 0.0)
+
+    with hanging_commit(name, **changes):
+        assert not is_refused(**SYNCHRONOUS)
+
+
+@pytest.mark.parametrize("has_jobs", [True, False])
+def test_doctor_and_the_health_check_name_the_standby_instead_of_advising_a_worker(monkeypatch, has_jobs):
+    monkeypatch.setattr(standby, "HANGING_SECONDS", 0.0)
+    if has_jobs:
+        enqueue()
+
+    with hanging_commit("pgqueue maintenance 1"):
+        monkeypatch.setitem(connection.settings_dict["OPTIONS"], "options", SYNCHRONOUS["options"])
+        here("SET synchronous_commit = on")
+        errors = [problem for problem in doctor.examine("default") if problem.severity == "error"]
+        [check] = health.run_checks(health.Scope.for_backend(nothing.get_backend()))
+
+    assert [problem.kind for problem in errors] == ["standby"]
+    assert "for a synchronous standby ('absent'), so no jobs start." in errors[0].text
+    assert not check.ok
+    assert "Restore the standby" in check.message
+
+
+@pytest.mark.slow
+def test_a_worker_waits_for_the_standby_without_filling_the_server(start_worker):
+    worker = start_worker(**OFTEN, PGOPTIONS=SYNCHRONOUS["options"]).wait_ready()
+
+    with absent_standby():
+        nothing.using(max_attempts=1).enqueue_many([[]] * 20)
+        worker.wait_for_log(r"WARNING .* The database is not available .*synchronous_standby_names is 'absent'")
+        worker.wait_for_log(r"unable to claim or finalize jobs for .*synchronous_standby_names is 'absent'")
+        [(waiting,)] = here(WAITING)
+
+    assert waiting <= 3  # for maintenance, claims and declaring schedules
+    wait_until(lambda: Job.objects.filter(status="done").count() == 20, "the jobs")
+    assert worker.log.count("The database is not available") == 2

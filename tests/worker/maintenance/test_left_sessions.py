@@ -1,0 +1,239 @@
+"""Recovery ends the sessions of a dead or lost child, and no others."""
+
+import signal
+import time
+from contextlib import ExitStack
+
+import psycopg
+import pytest
+from django.db import connection
+
+from django_pgqueue.core.outcomes import Claim
+from django_pgqueue.models import Job
+from django_pgqueue.worker.ipc.claim_table import ClaimState
+from django_pgqueue.worker.maintenance import left_sessions, recovery
+from django_pgqueue.worker.maintenance.heartbeat import Heartbeat
+from django_pgqueue.worker.maintenance.recovery import DeadChild, DeadChildren, DeadWorkers
+from django_pgqueue.worker.maintenance.session import MaintenanceSession
+from django_pgqueue.worker.quarantine import Quarantine
+from tests.support.app.worker_tasks import lock_and_fork
+from tests.support.helpers import (
+    InThread,
+    claim_one,
+    database_alias,
+    enqueue,
+    expire_lease,
+    here,
+    row,
+    sql,
+    wait_until,
+    worker_config,
+)
+from tests.support.roles import worker_role  # noqa: F401
+from tests.support.workers import RECOVERING, barrier, expire_until_recovered, wait_for_mark, wait_for_status
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+CHILD = "host:1:aaaaaaaa:2:bbbbbbbb"
+TASKS, CONTROL_LOOP = "pgqueue task bbbbbbbb", "pgqueue child 1 bbbbbbbb"
+
+
+@pytest.fixture(autouse=True)
+def _no_waiting(monkeypatch):
+    monkeypatch.setattr(recovery, "CONFIRM_SECONDS", 0.0)
+    monkeypatch.setattr(left_sessions, "LAST_STATEMENT_SECONDS", 0.0)
+
+
+@pytest.fixture
+def open_session():
+    """Return a function that opens a session with a name, and leaves it in a transaction."""
+    with ExitStack() as cleanup:
+
+        def open_(name=TASKS, **changes):
+            parameters = {**connection.get_connection_params(), "application_name": name, **changes}
+            opened = psycopg.connect(**parameters)
+            cleanup.callback(opened.close)
+            opened.execute("SELECT 1")
+            return opened
+
+        yield open_
+
+
+def is_open(session):
+    try:
+        return bool(session.execute("SELECT 1"))
+    except psycopg.OperationalError:
+        return False
+
+
+def claim(owner=f"{CHILD}/1", *, is_expired=True):
+    job_id = enqueue()
+    claim_one(owner)
+    if is_expired:
+        expire_lease(job_id)
+    return job_id
+
+
+def recover_expired(session):
+    heartbeat = Heartbeat(worker_config(), session, children=list)
+    DeadWorkers(worker_config(), session, heartbeat, Quarantine("recovered"), lambda jobs: None).recover()
+
+
+def recover_dead(session, *, had_jobs=True):
+    held = [ClaimState(Claim(1, 1), started=True)] * had_jobs
+    child = DeadChild(CHILD, CONTROL_LOOP, held, "SIGKILL", time.monotonic(), blames_tasks=True)
+    return DeadChildren(worker_config(), session, Quarantine("recovered"), lambda jobs: None).recover(child)
+
+
+both_ways = pytest.mark.parametrize("recover", [recover_expired, recover_dead])
+
+
+@both_ways
+def test_only_the_childs_sessions_are_ended(session, open_session, worker_role, recover):  # noqa: F811
+    claim()
+    ours = [open_session(), open_session()]
+    others = [open_session(name) for name in ("pgqueue task cccccccc", f"{TASKS} fork", "bbbbbbbb", "")]
+    others.append(open_session(user=worker_role.name))
+
+    recover(session)
+
+    assert not any(map(is_open, ours))
+    assert all(map(is_open, others))
+
+
+@pytest.mark.parametrize(("recover", "stays"), [(recover_expired, True), (recover_dead, False)])
+def test_a_copy_of_the_database_ends_no_sessions_of_the_original(session, open_session, recover, stays):
+    claim()
+    elsewhere, control_loop = open_session(dbname="postgres"), open_session(CONTROL_LOOP)
+
+    recover(session)
+
+    assert (is_open(elsewhere), is_open(control_loop)) == (stays, stays)
+
+
+@pytest.mark.parametrize("name", [f"{CHILD}/1", f"{CHILD}/2"])
+def test_a_child_keeps_its_sessions_until_its_last_job_is_recovered(session, open_session, name):
+    expired, renewed = claim(), claim(name, is_expired=False)
+    task = open_session()
+
+    recover_expired(session)
+    assert row(expired, "status") == ("pending",)
+    assert is_open(task)
+
+    expire_lease(renewed)
+    recover_expired(session)
+    assert not is_open(task)
+
+
+def test_a_session_that_was_used_after_the_expiry_stays(session, open_session):
+    job_id = claim()
+    [job] = Job.objects.filter(pk=job_id)
+    Job.objects.recover()
+    task = open_session()
+
+    left_sessions.end_after_expiry(session, [job], expired_seconds=30)
+
+    assert is_open(task)
+
+
+def test_a_child_that_exits_without_jobs_keeps_its_sessions(session, open_session):
+    task = open_session()
+
+    assert recover_dead(session, had_jobs=False)
+    assert is_open(task)
+
+
+@both_ways
+def test_no_session_is_ended_through_a_pooler(session, open_session, recover):
+    claim()
+    task = open_session()
+    session.connection.is_direct = False
+
+    recover(session)
+
+    assert is_open(task)
+
+
+@pytest.mark.parametrize(
+    ("name", "statement", "is_ended"),
+    [(TASKS, "query", True), (TASKS, "COMMIT", False), (CONTROL_LOOP, "query", False)],
+)
+def test_a_statement_that_records_an_outcome_may_finish(session, open_session, name, statement, is_ended):
+    dead = open_session(name)
+    dead.execute(
+        "CREATE TEMP TABLE slow (n int); CREATE FUNCTION pg_temp.wait() RETURNS trigger LANGUAGE plpgsql"
+        " AS 'BEGIN PERFORM pg_advisory_xact_lock(7); RETURN NEW; END'; CREATE CONSTRAINT TRIGGER wait AFTER INSERT"
+        " ON slow INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION pg_temp.wait(); INSERT INTO slow VALUES (1)"
+    )
+    with barrier(7):
+        call = InThread(dead.commit if statement == "COMMIT" else lambda: dead.execute("SET CONSTRAINTS ALL IMMEDIATE"))
+        wait_until(lambda: here("SELECT 1 FROM pg_stat_activity WHERE wait_event = 'advisory'"), "the statement")
+
+        is_complete = recover_dead(session)
+
+    assert is_complete == is_ended
+    wait_until(lambda: not call.is_running)
+    assert dead.closed == is_ended
+
+
+@both_ways
+def test_an_assumed_role_does_not_hide_the_sessions(open_session, worker_role, server_is_old, recover):  # noqa: F811
+    claim()
+    task = open_session()
+    with database_alias("assumed", assume_role=worker_role.name):
+        session = MaintenanceSession(worker_config(database="assumed"))
+
+        recover(session)
+
+        assert sql(session.connection, "SELECT current_user") == [(worker_role.name,)]
+        session.close()
+    assert not is_open(task)
+
+
+@both_ways
+def test_without_the_privilege_the_jobs_are_still_recovered(open_session, worker_role, server_is_old, caplog, recover):  # noqa: F811
+    job_id = claim()
+    task = open_session(user=worker_role.name)
+    here("REVOKE EXECUTE ON FUNCTION pg_terminate_backend FROM PUBLIC")
+    try:
+        with database_alias("restricted") as restricted:
+            restricted.settings_dict["USER"] = worker_role.name
+            session = MaintenanceSession(worker_config(database="restricted"))
+            recover(session)
+            session.close()
+    finally:
+        here("GRANT EXECUTE ON FUNCTION pg_terminate_backend TO PUBLIC")
+
+    assert row(job_id, "status") == ("pending",)
+    assert is_open(task)
+    assert "grant this role EXECUTE on pg_terminate_backend()" in caplog.text
+
+
+# ---- Real workers
+
+
+@pytest.mark.direct("it ends sessions")
+def test_a_killed_childs_locks_are_released_although_a_fork_has_its_socket(start_worker):
+    job_id = lock_and_fork.enqueue(81).id
+    worker = start_worker(BACKOFF="0").wait_ready()
+    wait_for_mark("forked")
+    [fork_session] = here("SELECT pid FROM pg_stat_activity WHERE application_name ~ '^pgqueue task .* fork$'")
+
+    worker.signal_child(signal.SIGKILL)
+
+    wait_for_status(job_id, "done")
+    assert fork_session in here("SELECT pid FROM pg_stat_activity")
+
+
+@pytest.mark.linux
+@pytest.mark.direct("it ends sessions")
+def test_a_suspended_childs_locks_are_released(start_worker):
+    job_id = lock_and_fork.enqueue(82).id
+    worker = start_worker(**RECOVERING).wait_ready()
+    wait_for_mark("forked")
+    start_worker(**RECOVERING).wait_ready()
+
+    worker.signal_child(signal.SIGSTOP)
+    expire_until_recovered(job_id)
+
+    wait_for_status(job_id, "done")
