@@ -31,6 +31,7 @@ from django.utils import timezone
 
 from django_pgqueue.compat import Task
 from django_pgqueue.core.conf import Options
+from django_pgqueue.core.coroutines import cancellable
 from django_pgqueue.core.errors import exception_chain
 from django_pgqueue.core.job_result import Progress
 from django_pgqueue.core.outcomes import Claim, ClaimedJob, Failed, Held, Outcome, Released, Retried, Succeeded
@@ -305,12 +306,11 @@ class _ForegroundExecutor(InlineExecutor):
 
     async def acall(self, task: Task, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
         """As in a worker, the event loop has its own thread, which an exception on the main thread would not stop."""
-        current = asyncio.current_task()
-        assert current is not None
-        self._stopper.cancel_coroutine = partial(current.get_loop().call_soon_threadsafe, current.cancel)
         _keep_waking(AsyncToSync.executors.current)
+        current, awaitable = cancellable(task.acall(*args, **kwargs))
+        self._stopper.cancel_coroutine = partial(current.get_loop().call_soon_threadsafe, current.cancel)
         try:
-            return await task.acall(*args, **kwargs)
+            return await awaitable
         except asyncio.CancelledError as error:
             if self._stopper.is_requested:
                 raise Interrupted from error

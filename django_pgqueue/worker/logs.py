@@ -11,6 +11,7 @@ indefinitely for a handler that blocks. ``QueueHandler`` strips the arguments an
 
 import logging
 import os
+import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 
@@ -46,7 +47,9 @@ def configure_logging(level: int) -> None:
     if logger.level == logging.NOTSET:
         logger.setLevel(level)
     if not logger.hasHandlers():
-        logger.addHandler(_with_default_format(logging.StreamHandler()))
+        default_handler = _with_default_format(logging.StreamHandler())
+        default_handler.addFilter(_avoid_duplicate)
+        logger.addHandler(default_handler)
         if is_debug():
             log_for_development()
     if logging.lastResort is not None:
@@ -79,6 +82,34 @@ def restore_loggers() -> None:
     """Undo what a library has disabled since `remember_loggers`; see `core.loggers`."""
     if _enabled_loggers is not None:
         _enabled_loggers.restore()
+
+
+def _avoid_duplicate(record: logging.LogRecord) -> bool:
+    """
+    Return whether the default handler should write *record*, if the root logger has since got one for standard error.
+
+    One call of ``logging.warning()`` adds such a handler. Its format has no time and no job, so it skips our records
+    instead. A handler with any other format is the project's choice.
+    """
+    is_needed = True
+    for handler in logging.root.handlers if logger.propagate else ():
+        if getattr(handler, "stream", None) is sys.stderr and handler.level <= record.levelno and not handler.filters:
+            if _has_basic_format(handler):
+                handler.addFilter(_is_from_other_logger)
+            else:
+                is_needed = False
+    return is_needed
+
+
+def _has_basic_format(handler: logging.Handler) -> bool:
+    sample = logging.makeLogRecord({"levelname": "INFO", "name": "name", "msg": "text"})
+    with suppress(Exception):  # The format may need attributes of the project's.
+        return handler.format(sample) == logging.Formatter(logging.BASIC_FORMAT).format(sample)
+    return False
+
+
+def _is_from_other_logger(record: logging.LogRecord) -> bool:
+    return record.name.partition(".")[0] != logger.name
 
 
 def _is_not_routine(record: logging.LogRecord) -> bool:

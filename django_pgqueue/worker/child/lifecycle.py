@@ -240,6 +240,8 @@ class Child:
         self._claim_table.set_vitals(interpreter_alive_at=now, login_rejected_at=now if self._rejection else 0.0)
         restore_loggers()
         self._monitor.check(takes_jobs=self.loop.takes_jobs)
+        if self.loop.finished_count:  # Otherwise a new child would be no better.
+            self._slots.runner.check_resources()
         silent_failures.close_lost(renewed_at=self._claim_table.vital("claims_until") - self._config.lease)
         if self._session.is_waiting or self._login.session.is_waiting:
             self._claim_table.set_vitals(loop_alive_at=now)  # waiting for the database is not a hang; it has a timeout
@@ -286,7 +288,7 @@ class Child:
             self.loop.release_unstarted()  # Prefetched jobs would count as running until a slot is free.
 
     def _on_suspect(self) -> None:
-        """Ask for a replacement, because an interrupted task may have left a lock held."""
+        """Ask for a replacement, because an interrupted task may have left a lock held, or a slot is unusable."""
         if not self._is_suspect:
             self._is_suspect = True
             self.loop.may_claim_at = clock.now() + SUPERVISOR_REPLY_SECONDS

@@ -1,8 +1,9 @@
 """
-Keep database faults from using up a job's attempts.
+Keep faults of the database or the process from using up a job's attempts.
 
 The attempt is refunded if no connection became available, if the jobs database refused the login, if the server is
-no longer the primary, or if it stopped waiting for the COMMIT of an atomic task.
+no longer the primary, or if it stopped waiting for the COMMIT of an atomic task. It is also refunded if the process
+has run out of something; see `exhaustion`.
 """
 
 import time
@@ -35,10 +36,10 @@ NO_PRIMARY_MESSAGES = ("session is read-only", "server is in hot standby mode")
 
 
 def refund_if_database_fault(
-    job: InFlightJob, attempted: FinishedAttempt, database: str, backoff: Backoff | None
+    job: InFlightJob, attempted: FinishedAttempt, database: str, backoff: Backoff | None, shortage: str = ""
 ) -> FinishedAttempt:
     """
-    Return *attempted*, with its outcome changed to `Released` if the database caused the failure.
+    Return *attempted*, with its outcome changed to `Released` if the database or a *shortage* caused the failure.
 
     Call this before the thread's connections are reset.
     """
@@ -49,7 +50,7 @@ def refund_if_database_fault(
         or not isinstance(attempted.outcome, Retried | Failed | Cancelled)
     ):
         return attempted
-    if not (found := _find_fault(error, database, attempted)):
+    if not (found := (None, shortage) if shortage else _find_fault(error, database, attempted)):
         return attempted
     fault, reason = found
     delay = delay_after_loss(constant_seconds(backoff), job.row.attempts)

@@ -134,16 +134,18 @@ class EventLoop:
         for _ in range(min(len(self._starting), STARTS_PER_ITERATION)):
             key, function, context, on_done = self._starting.popleft()
             # Not create_task(), because a task factory may be eager, or ignore the context.
-            task = asyncio.Task(self._await(function), context=context)
+            created: list[asyncio.Task[None]] = []
+            created.append(task := asyncio.Task(self._await(function, created), context=context))
             self._tasks[task] = key, on_done
             task.add_done_callback(self._cancelled_early, context=self._context)
         if self._starting:
             self.loop().call_soon(self._call, self._start_tasks, context=self._context)
 
-    async def _await(self, function: Callable[[], Awaitable[None]]) -> None:
+    async def _await(self, function: Callable[[], Awaitable[None]], created: list[asyncio.Task[None]]) -> None:
+        """*created* holds this coroutine's task, because ``current_task()`` can fail; see `core.coroutines`."""
         # Call *on_done* here, not in a done callback. That would run one iteration later, when another task may be
         # blocking the loop.
-        task: Any = asyncio.current_task()
+        task = created.pop()
         task.remove_done_callback(self._cancelled_early)
         key, on_done = self._tasks[task]
         may_start = self.end_wait(key)

@@ -34,6 +34,7 @@ from typing import Any
 
 from django.db.backends.base.base import BaseDatabaseWrapper
 
+from django_pgqueue.core.coroutines import cancellable
 from django_pgqueue.core.errors import clear_frames, exception_chain, get_traceback
 from django_pgqueue.exceptions import Interruption
 from django_pgqueue.execution import thread_holds
@@ -348,9 +349,10 @@ class AsyncTaskCall:
 
     async def run(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
         """Await *coroutine*. If `interrupt` cancels it, raise the interruption instead of ``CancelledError``."""
-        self.task, self.thread = asyncio.current_task(), threading.current_thread()
+        self.thread = threading.current_thread()
+        self.task, awaitable = cancellable(coroutine)
         try:
-            return await coroutine
+            return await awaitable
         except asyncio.CancelledError as cancelled:
             if self.reason is None:
                 raise

@@ -33,6 +33,7 @@ from django_pgqueue.execution.logs import CapturedLog
 from django_pgqueue.execution.progress import store_last
 from django_pgqueue.worker.ipc.claim_table import ClaimTable
 
+from . import exhaustion
 from .database_faults import refund_if_database_fault
 from .driver import wait_for
 from .event_loop import EventLoop
@@ -69,7 +70,7 @@ class AttemptOptions:
 
 @dataclass(slots=True)
 class AttemptRunner:
-    """Provides the `steps` of a child's attempts. *on_suspect* is called before one of their programs is ended."""
+    """Provides the `steps` of a child's attempts. *on_suspect* asks for a new child, as before a program is ended."""
 
     options: AttemptOptions
     claim_table: ClaimTable
@@ -104,7 +105,7 @@ class AttemptRunner:
             if job.is_withdrawn and job.task_call is None:
                 attempted = FinishedAttempt.without_task(job.row, Released(job.claim))
             elif attempted.error is not None and not (job.was_interrupted or job.has_timed_out):
-                attempted = refund_if_database_fault(job, attempted, self.options.database, self.options.backoff)
+                attempted = self._refund_if_blameless(job, attempted)
         except GeneratorExit:  # The slot has failed, and the garbage collector may be in any thread.
             raise
         except BaseException as error:  # The slot must survive any error.
@@ -117,6 +118,17 @@ class AttemptRunner:
                 yield Needs.TASK_THREAD
         resources.end(has_thread=calls is None or calls.has_thread, is_thread_clean=not job.was_interrupted)
         return attempted
+
+    def _refund_if_blameless(self, job: InFlightJob, attempted: FinishedAttempt) -> FinishedAttempt:
+        shortage = self.check_resources(attempted.error)
+        return refund_if_database_fault(job, attempted, self.options.database, self.options.backoff, shortage)
+
+    def check_resources(self, error: BaseException | None = None) -> str:
+        """Have the child replaced if there is an `exhaustion.shortage`, and return that. Thread-safe."""
+        if shortage := exhaustion.shortage(error):
+            exhaustion.report(shortage)
+            self.on_suspect()
+        return shortage
 
     def paused_path(self, job: InFlightJob) -> str | None:
         """Return the path under which the task of *job* is paused: the stored one or, once known, the current one."""

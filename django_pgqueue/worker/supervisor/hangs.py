@@ -5,7 +5,8 @@ A child writes timestamps (`Vitals`) to the memory that it shares with the super
 
 - Stopped by a signal or a debugger. It is left alone, and its leases are not renewed.
 - Stalled: the interpreter runs, but the control loop does not. Its jobs would never be finalized.
-- Overdue: a task keeps running long after its deadline. Only ending the process stops that task.
+- Overdue: a task keeps running long after its deadline. Only ending the process stops that task. If it holds
+  the GIL, it can't be interrupted or clean up, so it gets the grace period only for the sake of other jobs.
 - Unresponsive: no Python thread runs, as when C code holds the GIL. Such code usually returns, so the timeout is long
   and the leases are renewed meanwhile.
 
@@ -62,7 +63,9 @@ class HangDetector:
         self._interpreter_silent_for = 0.0
         self._overdue_for: dict[Claim, float] = {}
 
-    def check(self, vitals: Vitals, overdue: Mapping[Claim, float], *, is_stopped: bool) -> Hang | None:
+    def check(
+        self, vitals: Vitals, overdue: Mapping[Claim, float], *, is_stopped: bool, runs_one_job: bool = False
+    ) -> Hang | None:
         """Return why the child must exit, or ``None``. *overdue* holds the deadlines that its tasks have passed."""
         now = clock.now()
         has_started = vitals.interpreter_alive_at > 0.0  # importing the project has no time limit
@@ -79,17 +82,18 @@ class HangDetector:
             claim: self._overdue_for.get(claim, 0.0) + min(elapsed, now - deadline)
             for claim, deadline in overdue.items()
         }
-        return self._diagnose() if has_started and not is_stopped else None
+        return self._diagnose(runs_one_job) if has_started and not is_stopped else None
 
     @property
     def is_overdue_in_c_code(self) -> bool:
         """Whether a task is past its deadline, and the child is unable to report where."""
         return bool(self._overdue_for) and self._interpreter_silent_for > GIL_HELD_SECONDS
 
-    def _diagnose(self) -> Hang | None:
+    def _diagnose(self, runs_one_job: bool) -> Hang | None:
         is_responsive = self._interpreter_silent_for < INTERPRETER_SILENT_SECONDS
+        grace = min(self._grace, INTERPRETER_SILENT_SECONDS) if runs_one_job and not is_responsive else self._grace
         for claim, seconds in self._overdue_for.items():
-            if seconds > self._grace:
+            if seconds > grace:
                 return Hang(
                     f"the task of job {claim.job_id} is still running {seconds:.0f} s past its deadline", is_responsive
                 )
@@ -121,7 +125,11 @@ class ChildMonitor:
         elif now >= self._check_at:
             self._check_at = now + CHECK_INTERVAL_SECONDS
             child = self._child
-            hang = self._detector.check(child.vitals(), child.overdue(), is_stopped=child.is_stopped())
+            overdue = child.overdue()
+            runs_one_job = bool(overdue) and _count_running(child) == 1
+            hang = self._detector.check(
+                child.vitals(), overdue, is_stopped=child.is_stopped(), runs_one_job=runs_one_job
+            )
             if self._detector.is_overdue_in_c_code and not self._has_dumped:
                 child.stack_file.clear()
                 child.dump_stacks()  # in advance, so that killing the child never waits for them
@@ -132,8 +140,7 @@ class ChildMonitor:
 
     def _terminate(self, hang: Hang) -> None:
         child = self._child
-        has_other_jobs = sum(each.started for each in child.held()) > 1
-        advice = ISOLATION_ADVICE if has_other_jobs else ""
+        advice = ISOLATION_ADVICE if _count_running(child) > 1 else ""
         if hang.is_responsive:
             logger.error(
                 "Replacing child %s: %s. It stops claiming, and its other jobs have %g s to finish.%s",
@@ -153,6 +160,10 @@ class ChildMonitor:
         if self._has_dumped and (stacks := self._child.stack_file.dumped()):
             self._has_dumped = False
             _log_stacks(self._child.pid, "\n".join(stacks).rstrip())
+
+
+def _count_running(child: ChildProcess) -> int:
+    return sum(each.started for each in child.held())
 
 
 def _log_stacks(pid: int, stacks: str) -> None:

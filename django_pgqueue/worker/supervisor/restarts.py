@@ -141,7 +141,7 @@ class ChildManager:
             return False
         self.has_successor = True
         if self.child.is_suspect:
-            reason = "one of its tasks was interrupted or is blocked, or left an event loop running"
+            reason = "one of its tasks was interrupted or is blocked, or left an event loop, files or threads behind"
         else:
             reason = "the supervisor told it to exit" if self.child.stop_requested else "it reached its limit"
         logger.info("Child %s stopped claiming because %s; starting a replacement.", self.child.pid, reason)

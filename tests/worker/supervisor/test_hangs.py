@@ -16,7 +16,7 @@ class Simulation:
         self.clock = clock
         clock.now = 1000.0
         self.held = []
-        self.is_stopped = False
+        self.is_stopped = self.runs_one_job = False
         self.is_loop_alive = self.is_interpreter_alive = True
         self._loop_alive_at = self._interpreter_alive_at = self.clock.now
         self._detector = HangDetector(GRACE)
@@ -29,7 +29,9 @@ class Simulation:
             self._interpreter_alive_at = self.clock.now if self.is_interpreter_alive else self._interpreter_alive_at
             vitals = Vitals(loop_alive_at=self._loop_alive_at, interpreter_alive_at=self._interpreter_alive_at)
             overdue = {claim: deadline for claim, deadline in self.held if deadline < self.clock.now}
-            if hang := self._detector.check(vitals, overdue, is_stopped=self.is_stopped):
+            if hang := self._detector.check(
+                vitals, overdue, is_stopped=self.is_stopped, runs_one_job=self.runs_one_job
+            ):
                 return hang, passed * step
         return None
 
@@ -101,6 +103,21 @@ def test_overdue_task_in_an_unresponsive_child_gets_no_graceful_stop(child):
 
     assert 10 + GRACE < after <= 10 + GRACE + 2
     assert not hang.is_responsive
+
+
+@pytest.mark.parametrize(
+    ("deadline", "gil_held_from", "expected"), [(20, 0, 30), (2, 0, 12), (2, 8, 18), (2, 1000, 2 + GRACE)]
+)
+def test_a_childs_only_job_keeps_its_grace_period_unless_it_holds_the_gil(child, deadline, gil_held_from, expected):
+    child.runs_one_job = True
+    child.held = [holding(child.clock.now + deadline)]
+    began = child.clock.now
+
+    if not child.advance(gil_held_from):
+        child.is_loop_alive = child.is_interpreter_alive = False
+        assert child.advance(1000)
+
+    assert expected <= child.clock.now - began <= expected + 2
 
 
 def test_overdue_time_does_not_accumulate_across_tasks(child):

@@ -1,0 +1,87 @@
+"""Tasks that leave their process in a worse state, and ordinary ones that run after them."""
+
+import asyncio
+import logging
+import os
+import resource
+import socket
+import sys
+import threading
+from contextlib import ExitStack, suppress
+
+from asgiref.sync import sync_to_async
+
+from django_pgqueue import task
+
+from .models import Mark
+
+
+def _use_all_descriptors():
+    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (200, hard))
+    descriptors = []
+    with suppress(OSError):
+        while True:
+            descriptors.append(os.open(os.devnull, os.O_RDONLY))
+    return descriptors
+
+
+@task
+def leak_descriptors():
+    _use_all_descriptors()
+
+
+@task(max_attempts=1)
+def need_too_many_descriptors():
+    with ExitStack() as opened:
+        for descriptor in _use_all_descriptors():
+            opened.callback(os.close, descriptor)
+        socket.socket().close()
+
+
+@task
+def leak_threads():
+    """No stack of this size can be allocated, which is what happens when the others have used up the memory."""
+    threading.stack_size(2**60)
+
+
+@task(max_attempts=1)
+def use(what):
+    if what == "a login":
+        Mark.objects.count()
+    elif what == "a socket":
+        socket.socket().close()
+    elif what == "a thread":
+        threading.Thread().start()
+
+
+@task(max_attempts=1)
+async def use_the_event_loop():
+    await asyncio.to_thread(int)
+
+
+@task
+def switch_to_python_tasks():
+    """This is the part of ``nest_asyncio.apply()`` that breaks ``asyncio.current_task()``."""
+    asyncio.Task = asyncio.tasks.Task = asyncio.tasks._PyTask
+    asyncio.Future = asyncio.futures.Future = asyncio.futures._PyFuture
+
+
+@task(max_attempts=1, timeout=60)
+async def sleep_and_mark(seconds):
+    try:
+        await asyncio.sleep(seconds)
+    finally:
+        await sync_to_async(Mark.objects.create)(note="cleaned up")
+
+
+@task
+def read_argv():
+    return sys.argv[1]
+
+
+@task
+def configure_root_logger(format):
+    if format:
+        logging.basicConfig(format=format)
+    logging.warning("a casual line")
