@@ -81,7 +81,7 @@ def override_limit(
     Raise ``ValueError`` if the group can't have these limits.
     """
     using = using or _database_of(group)
-    seconds = None if duration is None else parsing.parse_duration(duration, "duration", minimum=1)
+    seconds = None if duration is None else parsing.parse_delay(duration, "duration", minimum=1)
     found = _find(group, using)
     limits = _parse_limits(found, max_running, rate)
     details = {

@@ -25,7 +25,7 @@ from typing import Any
 from django_pgqueue.compat import TaskResult
 from django_pgqueue.exceptions import Retry
 
-from .parsing import Duration, parse_duration
+from .parsing import Duration, is_unix_time, parse_duration
 
 FIRST_DELAY_SECONDS = 15.0
 MULTIPLIER = 4
@@ -82,6 +82,8 @@ def seconds_until(when: Duration | datetime) -> float:
     """Like `seconds`, but also accept a point in time. A naive one is local time, like ``datetime.now()``."""
     if isinstance(when, datetime):
         return seconds(when - datetime.now(None if when.utcoffset() is None else UTC))
+    if is_unix_time(when):
+        raise ValueError(f"The delay {when!r:.80} looks like a Unix time. For a point in time, pass a datetime.")
     return seconds(when)
 
 
@@ -113,8 +115,9 @@ def delay_after_error(
         return default_delay(attempt)
     if isinstance(rule, list | tuple):
         return seconds(rule[min(attempt, len(rule)) - 1])
-    delay = rule(error, task_result) if callable(rule) else rule
-    return None if delay is None else seconds(delay)
+    if not callable(rule):
+        return seconds(rule)
+    return None if (delay := rule(error, task_result)) is None else seconds_until(delay)
 
 
 def delay_after_loss(constant: float | None, attempt: int) -> float:

@@ -27,6 +27,7 @@ Duration = float | Decimal | timedelta | str
 Choice = TypeVar("Choice", bound=str)
 
 MAX_SECONDS = 3_000_000_000  # about 95 years, which can be added to any current date
+MIN_UNIX_TIME = 1_000_000_000  # 30 years as a duration, or the year 2001
 MAX_TEXT_LENGTH = 100  # of a duration, a rate or a size
 MAX_JSON_DEPTH = 128  # protects the parser; `core.serialization` has the limit for arguments
 MEGABYTE = 1_048_576
@@ -64,10 +65,27 @@ def parse_duration(
     return seconds
 
 
+def parse_delay(value: object, name: str = "The delay", *, minimum: float = 0, maximum: float = MAX_SECONDS) -> float:
+    """Like `parse_duration`, for a duration from now. It refuses a Unix time, which would be read as decades."""
+    if is_unix_time(value):
+        raise ValueError(f"{name} must be a duration, but {value!r:.80} looks like a Unix time.")
+    return parse_duration(value, name, minimum=minimum, maximum=maximum)
+
+
+def is_unix_time(value: object) -> bool:
+    """Return whether *value* is a plain number of seconds or milliseconds from 1970 to a year from 2001 to 2065."""
+    with suppress(TypeError, ValueError, OverflowError):
+        number = float(value)  # type: ignore[arg-type]
+        return MIN_UNIX_TIME < number <= MAX_SECONDS or MIN_UNIX_TIME < number / 1_000 <= MAX_SECONDS
+    return False
+
+
 def _seconds(value: object) -> float | None:
     if isinstance(value, timedelta):
         return value.total_seconds()
     if isinstance(value, bool) or not isinstance(value, Real | Decimal | str):
+        return None
+    if getattr(getattr(value, "dtype", None), "kind", "") == "m":  # NumPy's timedelta64 is a number in any unit.
         return None
     try:
         return float(value)

@@ -381,6 +381,7 @@ class _Normalizer:
                 raise ValueError(f"{name} contains {value}, which JSON cannot represent.")
             return float(value)
         if self._typed and isinstance(value, typed_values.TYPES):
+            typed_values.check_subclass(value, name)
             self.has_typed_values = True
             text = TypedString.of(value)
             self._count(len(text), name)

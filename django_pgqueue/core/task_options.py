@@ -31,7 +31,7 @@ from .conf import (
     uses_time_zones,
 )
 from .keys import CallKey, IfExists, OnFailure
-from .parsing import Duration, parse_boolean, parse_duration, parse_integer
+from .parsing import MIN_UNIX_TIME, Duration, parse_boolean, parse_duration, parse_integer
 from .text import short_repr
 
 Dependency = TaskResult | Model | int | str  # a result, a Job or an id
@@ -173,7 +173,7 @@ def _parse_offset(value: Any, name: str, minimum: float) -> float:
         kind = "a positive duration" if minimum > 0 else "a duration"
         raise ValueError(f"{name} must be a datetime or {kind}, not {value!r:.80}.") from None
     # A Unix timestamp must not be misread as a duration of decades.
-    if offset > 1e9:
+    if offset > MIN_UNIX_TIME:
         raise ValueError(f"{name} is a duration of more than 30 years. For a point in time, pass a datetime.")
     return offset
 

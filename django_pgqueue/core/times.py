@@ -8,12 +8,13 @@ from django.utils import dateparse, timezone
 from django.utils.translation import gettext
 
 from .conf import MAX_DATETIME
-from .parsing import Duration, parse_duration
+from .parsing import Duration, parse_delay
 from .typed_values import check_clock_time
 
 MIN_YEAR = 1000
 
 _BARE_NUMBER = re.compile(r"[\d\s.,_+eE-]+")
+_WITH_ZONE_NAME = re.compile(r"(.*\d:\d\d(?:\.\d+)?) ([A-Za-z]{1,5})")
 _TIME_OF_DAY = re.compile(r"\d+(:\d+)+")
 
 
@@ -27,9 +28,23 @@ def parse_datetime(text: str) -> datetime | None:
     """Return the date and time in *text*, or ``None`` if it has another form. Raise ``ValueError`` if it is invalid."""
     if "-" not in text[1:]:  # Digits alone are seconds, although they could be an ISO date.
         return None
-    if time := dateparse.parse_datetime(text.strip()):
+    text = text.strip()
+    named = _WITH_ZONE_NAME.fullmatch(text)
+    if time := dateparse.parse_datetime(named[1] if named else text):
         check_clock_time(text)
+        if named:
+            return _in_named_zone(time, named[2].upper())
     return time
+
+
+def _in_named_zone(time: datetime, name: str) -> datetime | None:
+    """Commands print the current time zone's abbreviation. Any other is ambiguous, as CST is."""
+    if timezone.is_aware(time):
+        return None
+    if name in ("UTC", "GMT", "Z"):
+        return time.replace(tzinfo=UTC)
+    local_times = (time.replace(tzinfo=timezone.get_current_timezone(), fold=fold) for fold in (0, 1))
+    return next((each for each in local_times if (each.tzname() or "").upper() == name), None)
 
 
 def parse_when(value: datetime | Duration) -> datetime | float:
@@ -45,7 +60,7 @@ def parse_when(value: datetime | Duration) -> datetime | float:
         return _aware(value)
     if not (isinstance(value, str) and _TIME_OF_DAY.fullmatch(value.strip())):  # It would be misread as a delay.
         with suppress(ValueError):
-            return parse_duration(value)
+            return parse_delay(value)
     text = gettext("Enter a date and time such as 2030-05-17 09:30, or a delay such as 2h, not %(value)s.")
     raise ValueError(text % {"value": f"{value!r:.80}"})
 

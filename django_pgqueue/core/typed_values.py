@@ -11,8 +11,9 @@ A name only selects an entry of _PARSERS, so a row cannot name a class to import
 
 import re
 from collections.abc import Callable
-from datetime import date, datetime, time, timedelta
+from datetime import MAXYEAR, MINYEAR, date, datetime, time, timedelta
 from decimal import Decimal
+from math import isclose
 from typing import Any
 from uuid import UUID
 from zoneinfo import ZoneInfo
@@ -48,6 +49,26 @@ class TypedString(str):
         string = cls(text)
         string.type_name = f"{name}:{zone.key}" if isinstance(zone, ZoneInfo) and zone.key else name
         return string
+
+
+def check_subclass(value: Any, name: str) -> None:
+    """Raise ``ValueError`` if *value*, one of TYPES, would change as its base class, as some of pandas' values do."""
+    if type(value) in (date, datetime, timedelta) or not isinstance(value, date | timedelta):
+        return
+    if value != value:
+        raise ValueError(f"{name} contains {value}, which is not a date or a duration. Use None instead.")
+    if getattr(value, "nanosecond", 0) or getattr(value, "nanoseconds", 0):
+        raise ValueError(f"{name} contains {value}, whose nanoseconds cannot be stored. Use floor('us') first.")
+    if isinstance(value, date):
+        is_intact = MINYEAR <= value.year <= MAXYEAR
+    else:
+        try:
+            stored = parse(duration_iso_string(value), "timedelta")
+            is_intact = isclose(stored.total_seconds(), value.total_seconds(), abs_tol=0.001)
+        except ValueError:
+            is_intact = False
+    if not is_intact:
+        raise ValueError(f"{name} contains {value}, which Python's own date and time types cannot represent.")
 
 
 def types_of(value: Any) -> Any:

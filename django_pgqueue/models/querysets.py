@@ -20,7 +20,7 @@ from django_pgqueue.core.parsing import (
     MAX_SECONDS,
     Duration,
     parse_boolean,
-    parse_duration,
+    parse_delay,
     parse_integer,
     parse_status,
 )
@@ -224,7 +224,7 @@ class JobQuerySet(QueueQuerySet[M]):
         if limit is None and spread is None:
             return self._change_one_per_key(actions.requeue_with(keep_time), each_batch, by)
         limit = None if limit is None else parse_integer(limit, "limit", minimum=1)
-        seconds = 0 if spread is None else parse_duration(spread, "spread")
+        seconds = 0 if spread is None else parse_delay(spread, "spread")
         return self._requeue_gradually(limit, seconds, keep_time, each_batch, by)
 
     @alters_data
@@ -285,7 +285,7 @@ class JobQuerySet(QueueQuerySet[M]):
         if isinstance(statuses, str) or not set(statuses) <= set(FINISHED):
             raise ValueError(f"Only finished jobs are pruned: {', '.join(FINISHED)}; not {statuses!r}.")
         using = self._write_alias
-        seconds = parse_duration(older_than, "older_than", minimum=-MAX_SECONDS)
+        seconds = parse_delay(older_than, "older_than", minimum=-MAX_SECONDS)
         age = models.Func(
             models.Value(seconds),
             template="clock_timestamp() - make_interval(secs => %(expressions)s)",

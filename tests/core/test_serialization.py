@@ -24,6 +24,7 @@ from django_pgqueue.core.serialization import (
     decode_call,
     encode_call,
     encode_result,
+    encode_return_value,
     parse_like,
 )
 
@@ -338,3 +339,55 @@ def test_an_edited_time_keeps_its_zone_unless_it_has_another_offset(zone, text, 
     edited = parse_like(datetime.time(9, tzinfo=ZoneInfo(zone)), text)
 
     assert (edited.hour, str(edited.tzinfo)) == (10, expected)
+
+
+class Missing(datetime.datetime):
+    """Like ``pandas.NaT``."""
+
+    __hash__ = datetime.datetime.__hash__
+
+    def __ne__(self, other):
+        return True
+
+
+class Precise(datetime.datetime):
+    nanosecond = 1
+
+
+class Distant(datetime.date):
+    year = 12_030
+
+
+class PreciseDuration(datetime.timedelta):
+    nanoseconds = 1
+
+
+class Absolute(datetime.timedelta):
+    def total_seconds(self):
+        return abs(super().total_seconds())
+
+
+@pytest.mark.parametrize(
+    ("value", "reason"),
+    [
+        (Missing(1, 1, 1), "Use None instead"),
+        (Precise(2030, 5, 17), "nanoseconds"),
+        (PreciseDuration(1), "nanoseconds"),
+        (Distant(1970, 1, 1), "cannot represent"),
+        (Absolute(-1), "cannot represent"),
+    ],
+    ids=lambda each: type(each).__name__,
+)
+def test_a_subclass_that_would_arrive_as_another_value_is_refused(value, reason):
+    with pytest.raises(ValueError, match=reason):
+        encode_call(lambda row: None, False, [{"ends": value}], {}, typed=True)
+    with pytest.raises(ValueError, match=reason):
+        encode_return_value([value], typed=True)
+
+
+def test_a_subclass_that_arrives_intact_is_accepted():
+    values = [Absolute(1), type("Frozen", (datetime.datetime,), {})(2030, 5, 17), Decimal("NaN")]
+
+    text, _ = encode_return_value(values, typed=True)
+
+    assert json.loads(text) == ["P1DT00H00M00S", "2030-05-17T00:00:00", "NaN"]

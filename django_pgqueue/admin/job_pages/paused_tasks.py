@@ -14,7 +14,7 @@ from django.utils.translation import gettext_lazy as _
 from django_pgqueue.admin.history import operator_name
 from django_pgqueue.admin.readonly import ReadOnlyAdmin
 from django_pgqueue.admin.schedule_form import TaskInput
-from django_pgqueue.core.parsing import parse_duration
+from django_pgqueue.core.parsing import parse_delay
 from django_pgqueue.db.controls import paused_tasks
 from django_pgqueue.models import TaskPause
 from django_pgqueue.models.pauses import beyond_pause, path_to_pause, unacknowledged_workers
@@ -33,7 +33,7 @@ class PeriodField(forms.CharField):
     def clean(self, value: Any) -> float | None:
         text = super().clean(value)
         try:
-            return parse_duration(text, gettext("The period"), minimum=1) if text else None
+            return parse_delay(text, gettext("The period"), minimum=1) if text else None
         except ValueError as error:
             raise forms.ValidationError(str(error)) from None
 

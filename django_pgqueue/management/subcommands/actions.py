@@ -12,7 +12,7 @@ from django.core.management.base import CommandError, CommandParser
 from django_pgqueue import registry
 from django_pgqueue.core.annotations import expects_date, expects_text
 from django_pgqueue.core.formatting import to_local_time
-from django_pgqueue.core.parsing import parse_duration, parse_integer, parse_json
+from django_pgqueue.core.parsing import parse_delay, parse_integer, parse_json
 from django_pgqueue.core.states import WAITING, Status
 from django_pgqueue.core.times import likely_mistake
 from django_pgqueue.core.typed_values import check_clock_time
@@ -113,7 +113,7 @@ def _add_requeue_options(parser: CommandParser) -> None:
         "--limit", type=parsed_by(parse_integer, minimum=1), metavar="N", help="only the N jobs that would run first"
     )
     parser.add_argument(
-        "--spread", type=parsed_by(parse_duration), metavar="TIME", help="make the jobs due evenly over this period"
+        "--spread", type=parsed_by(parse_delay), metavar="TIME", help="make the jobs due evenly over this period"
     )
     parser.add_argument(
         "--dependencies-of",

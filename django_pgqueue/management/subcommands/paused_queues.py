@@ -7,7 +7,7 @@ from typing import Any
 from django.core.management.base import CommandError, CommandParser
 from django.db import connections
 
-from django_pgqueue.core.parsing import did_you_mean, parse_duration
+from django_pgqueue.core.parsing import did_you_mean, parse_delay
 from django_pgqueue.core.text import manage_command
 from django_pgqueue.db.controls import paused_queues, paused_tasks
 from django_pgqueue.db.scan import waiting_queues
@@ -33,7 +33,7 @@ def add_pause_options(parser: CommandParser) -> None:
     add_option(
         parser,
         "--for",
-        parsed_by(parse_duration, maximum=math.inf),
+        parsed_by(parse_delay, maximum=math.inf),
         dest="seconds",
         metavar="TIME",
         help="duration, such as 30m, 1h30m or 1d",

@@ -4,7 +4,7 @@ import asyncio
 import json
 import time
 
-from django_pgqueue import task
+from django_pgqueue import Retry, Snooze, task
 
 from .tasks import django_task
 
@@ -39,3 +39,9 @@ def hang():
 @task
 async def hang_async():
     await asyncio.Event().wait()  # the wait
+
+
+@task(backoff=lambda error, result: error.args[0])
+def wait_until_reset(how, unix_time):
+    """Pass on a header such as X-RateLimit-Reset as if it were a delay."""
+    raise {"Snooze": Snooze, "Retry": Retry, "backoff": OSError}[how](unix_time)

@@ -1,0 +1,106 @@
+"""A Unix time is never read as a delay, and commands accept the times that they print."""
+
+import re
+from datetime import UTC, datetime, timedelta
+
+import pytest
+from django.core.management import CommandError
+from django.utils import timezone
+
+from django_pgqueue.core.times import parse_when
+from django_pgqueue.models import Job, Pause, TaskPause
+from django_pgqueue.overrides import override_limit
+from django_pgqueue.testing import run_jobs
+from tests.support.admin_pages import run_action
+from tests.support.app.buggy_tasks import wait_until_reset
+from tests.support.app.tasks import add
+
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("in_english")]
+
+NOW = 1_800_000_000
+CALLS = {
+    "reschedule a job": lambda value: Job.objects.get().reschedule(value),
+    "reschedule jobs": lambda value: Job.objects.all().reschedule(value),
+    "spread": lambda value: Job.objects.all().requeue(spread=value),
+    "prune": lambda value: Job.objects.prune(value),
+    "override": lambda value: override_limit("limit:a", max_running=1, duration=value),
+}
+
+
+@pytest.mark.parametrize("value", [NOW, NOW + 0.5, str(NOW), NOW * 1_000])
+@pytest.mark.parametrize("name", CALLS)
+def test_methods_refuse_a_unix_time(name, value):
+    add.using(run_after="1h").enqueue(1, 2)
+    before = Job.objects.get().available_at
+
+    with pytest.raises(ValueError, match=r"Unix time|Enter a date and time"):
+        CALLS[name](value)
+
+    assert Job.objects.get().available_at == before
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        "reschedule {id} --to",
+        "requeue --all --spread",
+        "pause default --for",
+        f"pause-task {add.module_path} --for",
+        f"enqueue {add.module_path} --args [1,2] --run-after",
+    ],
+)
+def test_commands_refuse_a_unix_time(pgqueue, words):
+    job_id = add.enqueue(1, 2).id
+
+    with pytest.raises(CommandError, match=r"Unix time|Enter a date and time|30 years"):
+        pgqueue(*words.format(id=job_id).split(), str(NOW), code=None)
+
+    assert Job.objects.get().available_at < timezone.now()
+    assert not (Pause.objects.exists() or TaskPause.objects.exists())
+
+
+def test_the_admin_refuses_a_unix_time(admin):
+    job = Job.objects.get(pk=add.enqueue(1, 2).id)
+
+    response = run_action(admin, "reschedule", job, when=str(NOW), confirmed="yes")
+
+    assert "Enter a date and time" in response.content.decode()
+
+
+@pytest.mark.parametrize("value", [timedelta(days=20_000), "20000d"])
+def test_decades_can_still_be_spelled_out(value):
+    assert parse_when(value) == 20_000 * 86_400
+
+
+@pytest.mark.parametrize("how", ["Snooze", "Retry", "backoff"])
+def test_a_task_that_gives_a_unix_time_gets_the_default_delay(caplog, how):
+    wait_until_reset.enqueue(how, NOW)
+
+    run_jobs()
+
+    job = Job.objects.get()
+    assert job.available_at < timezone.now() + timedelta(minutes=1)
+    assert "looks like a Unix time" in caplog.text + (job.last_error or "")
+
+
+@pytest.mark.parametrize("zone", ["UTC", "Europe/Berlin", "America/Sao_Paulo", "Asia/Kathmandu", "America/Chicago"])
+@pytest.mark.parametrize("time", ["2030-05-17T09:30Z", "2030-10-27T00:30Z", "2030-10-27T01:30Z"])
+def test_commands_accept_the_time_that_they_print(pgqueue, settings, zone, time):
+    settings.TIME_ZONE = zone
+    job_id = add.enqueue(1, 2).id
+    printed = re.search(r"New time: (.*)\.", pgqueue("reschedule", job_id, "--to", time))[1]
+    pgqueue("reschedule", job_id, "--to", "1h")
+
+    pgqueue("reschedule", job_id, "--to", printed)
+    pgqueue("enqueue", add.module_path, "--args", "[1, 2]", "--run-after", printed.replace(":00 ", " "))
+
+    assert [job.available_at for job in Job.objects.all()] == [datetime.fromisoformat(time)] * 2
+
+
+def test_only_utc_and_the_current_zone_are_known_by_name(settings):
+    settings.TIME_ZONE = "Europe/Berlin"
+
+    assert parse_when("2030-05-17 09:30 utc") == datetime(2030, 5, 17, 9, 30, tzinfo=UTC)
+    for text in ("2030-05-17 09:30 CST", "2030-05-17 09:30 CET", "2030-05-17 09:30 pm", "2030-05-17 09:30+02:00 UTC"):
+        with pytest.raises(ValueError, match="Enter a date and time"):
+            parse_when(text)
