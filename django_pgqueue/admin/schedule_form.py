@@ -28,6 +28,7 @@ from django_pgqueue.core.scheduled_calls import SAMPLE_TICKS
 from django_pgqueue.core.serialization import restore_call
 from django_pgqueue.core.task_options import options_of
 from django_pgqueue.models import Schedule
+from django_pgqueue.models.databases import database_of
 from django_pgqueue.registry import import_task_modules, known_task_paths
 from django_pgqueue.schedules import Timing, job_columns, parse_interval
 
@@ -85,6 +86,8 @@ class ScheduleForm(forms.ModelForm):
 
     A schedule from `Schedule.for_task` may have options for which there is no field. They are kept with its task.
     """
+
+    database: str | None = None  # The admin sets the alias to which it saves.
 
     queue_name = forms.CharField(
         label=_("Queue"),
@@ -198,8 +201,8 @@ class ScheduleForm(forms.ModelForm):
             self.add_error("queue_name", str(error))
         except (TypeError, ValueError) as error:
             self.add_error("args", self._shown.scrub(str(error)))
-        duplicates = Schedule.objects.filter(backend=backend.alias, name=values["name"]).exclude(pk=self.instance.pk)
-        if duplicates.exists():
+        schedules = Schedule.objects.using(self.database or database_of(self.instance))  # A replica may lag.
+        if schedules.filter(backend=backend.alias, name=values["name"]).exclude(pk=self.instance.pk).exists():
             self.add_error("name", _("A schedule with this name already exists."))
 
     def _job_columns(self, task: Task, values: dict[str, Any]) -> dict[str, Any]:

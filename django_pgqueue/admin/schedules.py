@@ -169,6 +169,11 @@ class ScheduleAdmin(ReadOnlyAdmin):
     def get_changelist_form(self, request: HttpRequest, **kwargs: Any) -> Any:
         return super().get_changelist_form(request, **{"form": ScheduleRowForm, **kwargs})
 
+    def get_form(self, request: HttpRequest, obj: Schedule | None = None, change: bool = False, **kwargs: Any) -> Any:
+        form: Any = super().get_form(request, obj, change, **kwargs)  # a new class for each call
+        form.database = self.database
+        return form
+
     def save_model(self, request: HttpRequest, obj: Schedule, form: Any, change: bool) -> None:
         changed = form.changed_data if change else form.cleaned_data
         # A project's own form may derive from neither of ours.

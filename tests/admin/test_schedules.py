@@ -527,3 +527,16 @@ class TestListEditable:
         for is_enabled in (False, True):
             assert save("is_enabled", is_enabled).status_code == 302
             assert Schedule.objects.values_list("is_enabled", "fingerprint").get() == (is_enabled, "f")
+
+
+class NoReplicaRouter:
+    def db_for_read(self, model, **hints):
+        return "lagging replica" if model._meta.app_label == "django_pgqueue" else None
+
+
+def test_a_duplicate_name_is_looked_up_in_the_jobs_database(admin, settings):
+    settings.DATABASE_ROUTERS = [NoReplicaRouter()]
+
+    assert admin.post(f"{LIST}add/", FORM).status_code == 302
+
+    assert errors_of(admin.post(f"{LIST}add/", FORM)) == {"name": ["A schedule with this name already exists."]}
