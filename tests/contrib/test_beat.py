@@ -70,6 +70,21 @@ def test_an_entry_becomes_a_schedule_of_its_own_task(app):
     assert job.expires_at is not None
 
 
+@pytest.mark.filterwarnings("ignore::celery.exceptions.CDeprecationWarning")
+def test_an_entry_keeps_the_queue_priority_and_time_limit_of_its_task(app):
+    @app.task(name="reports.build", queue="slow", priority=4, time_limit=90, shared=False)
+    def build(): ...
+
+    try:
+        declared = declare(app, nightly={"task": "reports.build", "schedule": 60})["nightly"]
+        tick(declared)
+    finally:
+        app.tasks.unregister("reports.build")
+
+    job = Job.objects.get()
+    assert (job.queue_name, job.priority, job.timeout or declared.task.timeout) == ("slow", 4, 90)
+
+
 def test_a_tick_runs_with_the_options_of_its_entry_and_can_be_found_by_its_celery_id(app):
     options = {"headers": {"tenant": "a"}, "link": tasks.note.si("linked"), "countdown": 60}
     tick(declare(app, often={"task": f"{TASKS}.describe_request", "schedule": 5.0, "options": options})["often"])

@@ -117,6 +117,16 @@ def differences(code):
     return " ".join(each.msg for each in list_differences() if each.id.endswith(code))
 
 
+@pytest.mark.parametrize("name", ["worker_max_tasks_per_child", "worker_max_memory_per_child"])
+@pytest.mark.django_db
+def test_doctor_advises_preloading_along_with_recycling(app, name):
+    app.conf.update({name: 10})
+
+    [problem] = [each for each in examine("default") if name in each.text]
+
+    assert "--preload all" in problem.remedy
+
+
 def test_doctor_names_each_setting_and_signal_without_effect(app):
     settings = {
         *("worker_concurrency", "worker_pool", "worker_autoscaler", "worker_prefetch_multiplier"),

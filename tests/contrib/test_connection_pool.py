@@ -66,6 +66,16 @@ def test_a_call_returns_its_connection(app, pooled, name):
         assert pooled.pool.get_stats()["pool_available"] == 1
 
 
+@pytest.mark.parametrize("has_own_pool", [True, False])
+def test_a_call_returns_the_connection_of_a_pooling_backend_and_keeps_any_other(unconnected, has_own_pool):
+    if has_own_pool:
+        unconnected.__class__ = type("DatabaseWrapper", (type(unconnected),), {"__module__": "dj_db_conn_pool"})
+
+    tasks.add.delay(1, 2)
+
+    assert (unconnected.connection is None) == has_own_pool
+
+
 def test_short_lived_threads_share_a_pool_of_one(pooled, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setitem(connections.settings, "default", pooled.settings_dict)

@@ -217,7 +217,7 @@ def test_the_documented_settings_make_pgbouncer_drop_a_lost_worker(hosts):
 
 @pytest.mark.extended
 def test_the_documented_settings_free_the_job_key_of_a_lost_web_server(hosts):
-    hosts.sql(documented_settings("sql").replace("ROLE app ", "ROLE postgres "))
+    hosts.sql(documented_settings("sql"))
     call = "plain.using(job_key='one').enqueue('one')"
     view = f"with transaction.atomic(): {call}; Path('started/view').touch(); wait_for_go()"
     hosts.python("-c", script(view), is_remote=True)

@@ -42,11 +42,12 @@ MAX_NAMES = 10
 SAMPLED_JOBS = 10_000
 PROBE_HINT = "For a liveness probe, use runworker --health-file or --health-port."
 
+_PRELOAD_HINT = "Add --preload all, or each new child imports the project again."
 # The settings that have no effect, and what to use instead.
 IGNORED_SETTINGS = {
     ("worker_concurrency", "worker_pool", "worker_autoscaler"): "Use runworker --processes N --concurrency 1.",
-    ("worker_max_tasks_per_child",): "Use runworker --max-jobs.",
-    ("worker_max_memory_per_child",): "Use runworker --max-memory.",
+    ("worker_max_tasks_per_child",): f"Use runworker --max-jobs. {_PRELOAD_HINT}",
+    ("worker_max_memory_per_child",): f"Use runworker --max-memory. {_PRELOAD_HINT}",
     ("worker_soft_shutdown_timeout",): "Use runworker --grace.",
     ("worker_prefetch_multiplier",): "Workers prefetch only short jobs.",
     ("worker_send_task_events", "task_send_sent_event"): "There are no events, so Flower shows nothing. Use the admin.",

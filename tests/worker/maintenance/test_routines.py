@@ -18,7 +18,17 @@ from django_pgqueue.problems import find_problems
 from django_pgqueue.worker.maintenance import routines
 from django_pgqueue.worker.maintenance.recovery import CONFIRM_SECONDS
 from django_pgqueue.worker.maintenance.routines import Batch
-from tests.support.helpers import claim_jobs, enqueue, enqueue_jobs, here, job_trigger, row, second_connection, sql
+from tests.support.helpers import (
+    backend,
+    claim_jobs,
+    enqueue,
+    enqueue_jobs,
+    here,
+    job_trigger,
+    row,
+    second_connection,
+    sql,
+)
 from tests.support.maintenance import SteppedMaintenance, stepped_maintenance
 from tests.support.monitoring import run_checks
 from tests.support.schedules import make_schedule, make_tick
@@ -318,6 +328,13 @@ class TestOverdueWork:
 
         maintenance.run_for(3 + CONFIRM_SECONDS)
         assert (problems("overdue"), metric("pgqueue_overdue_maintenance_seconds", work)) == ([], 0)
+
+    def test_the_jobs_of_a_backend_with_a_longer_retention_are_not_overdue(self, start, settings):
+        settings.TASKS = {"default": backend("default"), "archive": backend("old", RETENTION_SECONDS=None)}
+        change(old_jobs(1), backend="archive", queue_name="old")
+        start().reporter.report()
+
+        assert problems("overdue") == []
 
     def test_a_dependency_that_is_still_needed_is_not_overdue(self, start):
         JobDependency.objects.create(depends_on_id=old_jobs(1)[0], job_id=enqueue())

@@ -323,6 +323,29 @@ def test_an_apps_event_loop_is_named_with_the_remedy(start_worker, project, tmp_
     assert Mark.objects.get().note == "ran"
 
 
+@pytest.mark.parametrize(
+    ("source", "is_advised"),
+    [
+        ("from django.core import checks\nchecks.register(lambda **kwargs: start() or [])", True),
+        ("start()", False),
+        ("from django.core import checks\nchecks.register(lambda **kwargs: start('second') or [])\nstart()", False),
+    ],
+    ids=["in a check", "in an app", "in both"],
+)
+def test_skipping_the_checks_is_advised_only_if_they_started_every_thread(
+    start_worker, project, tmp_path, source, is_advised
+):
+    environment = project("")
+    start = "def start(name='first'): threading.Thread(target=threading.Event().wait, name=name, daemon=True).start()"
+    (tmp_path / "store" / "__init__.py").write_text(f"import threading\n{start}\n{source}")
+
+    worker = start_worker("--preload", "all", "--burst", **environment)
+
+    assert worker.wait() == 0
+    assert "'first'" in worker.warnings[0]
+    assert ("--skip-checks" in worker.warnings[0]) == is_advised
+
+
 class TestLauncher:
     """The supervisor's side, in this process."""
 
