@@ -14,8 +14,10 @@ from django.utils.translation import gettext_lazy as _
 from django_pgqueue.admin.history import operator_name
 from django_pgqueue.admin.readonly import ReadOnlyAdmin
 from django_pgqueue.admin.schedule_form import TaskInput
+from django_pgqueue.core.formatting import format_count
 from django_pgqueue.core.parsing import parse_delay
 from django_pgqueue.db.controls import paused_tasks
+from django_pgqueue.db.monitoring.backlog import Backlog
 from django_pgqueue.models import TaskPause
 from django_pgqueue.models.pauses import beyond_pause, path_to_pause, unacknowledged_workers
 from django_pgqueue.problems.tasks import describe_pause, describe_unacknowledged
@@ -58,13 +60,15 @@ class PauseTaskForm(forms.Form):
             raise forms.ValidationError(str(error)) from None
 
 
-def context(model_admin: ReadOnlyAdmin, request: HttpRequest) -> dict[str, Any]:
+def context(model_admin: ReadOnlyAdmin, request: HttpRequest, backlog: Backlog | None = None) -> dict[str, Any]:
     """Return the sentences about each paused task by its path, and whether the user gets the buttons."""
     database = model_admin.database
     paused: dict[str, list[str]] = {}
     for pause in paused_tasks.pauses(connections[database]):
         paused.setdefault(pause.task_path, []).append(describe_pause(pause))
     for path, sentences in paused.items():
+        if backlog is not None:
+            sentences.append(gettext("Waiting jobs: %(count)s.") % {"count": format_count(backlog.waiting_for(path))})
         if workers := unacknowledged_workers(database, path):
             sentences.append(describe_unacknowledged(workers))
     return {"paused_tasks": paused, "can_pause": request.user.has_perm(PERMISSION)}

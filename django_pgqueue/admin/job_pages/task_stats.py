@@ -112,6 +112,7 @@ class TaskRow(NamedTuple):
     has_failed: bool
     cells: list[Cell]
     trend: SafeString
+    waiting: str = ""  # if some of its jobs are postponed, which no column counts
 
     @property
     def name_html(self) -> SafeString:
@@ -139,13 +140,15 @@ def view(model_admin: ReadOnlyAdmin, request: HttpRequest) -> HttpResponse:
     try:
         with read_transaction(model_admin.database):
             hours = int(TimeFilter.periods[since].length.total_seconds() // HOUR)
-            tasks, backlog = read_tasks_and_backlog(model_admin.database, hours, TREND_PARTS[since])
-            context |= paused_tasks.context(model_admin, request)
+            tasks, backlog = read_tasks_and_backlog(
+                model_admin.database, hours, TREND_PARTS[since], with_postponed=True
+            )
+            context |= paused_tasks.context(model_admin, request, backlog)
     except OperationalError as error:
         if not is_lock_conflict(error):
             raise
         tasks, backlog, context["problem"] = [], Backlog(Counter(), []), locked_tables(model_admin.database)
-    tasks, unfinished = _sorted(tasks, backlog, order), backlog.task_paths
+    tasks, unfinished = _sorted(tasks, backlog, order), {*backlog.task_paths, *backlog.postponed}
     # A task that fills the queue may have no attempts yet, and would then be cut off.
     shown = tasks[:SHOWN_TASKS] + [task for task in tasks[SHOWN_TASKS:] if task.task_path in unfinished][:SHOWN_TASKS]
     context |= {
@@ -193,7 +196,8 @@ def _row(task: TaskSummary, backlog: Backlog) -> TaskRow:
         cells.append(Cell(name, column.label, text, is_zero=not value))
     query = "" if task.task_path == OTHERS else urlencode({"task": exact_name(task.task_path)})
     name = registry.name_of(task.task_path)
-    return TaskRow(name, task.task_path, query, task.counts.failed > 0, _with_notes(cells), _trend(task.trend))
+    waiting = format_count(backlog.waiting(task.task_path)) if backlog.postponed[task.task_path] else ""
+    return TaskRow(name, task.task_path, query, task.counts.failed > 0, _with_notes(cells), _trend(task.trend), waiting)
 
 
 def _with_notes(cells: list[Cell]) -> list[Cell]:

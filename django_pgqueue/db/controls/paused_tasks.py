@@ -134,7 +134,7 @@ def resume(connection: Connection, task_path: str, paused_by: str | None = None)
     return Resumed(ended, _advance_postponed(connection))
 
 
-_IS_POSTPONED = f"""claimed_by IS NULL
+IS_POSTPONED = f"""claimed_by IS NULL
        AND MOD(EXTRACT(EPOCH FROM available_at) - EXTRACT(EPOCH FROM claimed_at), 1) = {MARK_SECONDS}"""
 
 POSTPONED_SQL = f"""
@@ -144,7 +144,7 @@ SELECT task_path, id
         OR status = 'blocked' AND lane_state IS NULL OR status = 'blocked' AND lane_state IS NOT NULL)
    AND available_at > statement_timestamp()
    AND available_at < statement_timestamp() + interval '{2 * POSTPONE_SECONDS} s'
-   AND {_IS_POSTPONED}
+   AND {IS_POSTPONED}
  ORDER BY id
 """
 
@@ -163,7 +163,7 @@ WITH locked AS MATERIALIZED (
       FROM django_pgqueue_job AS job
      WHERE id = ANY(%(ids)s::bigint[])
        AND status COLLATE "C" IN ('pending', 'blocked', 'held')
-       AND {_IS_POSTPONED}
+       AND {IS_POSTPONED}
        AND available_at > {_ADVANCED_SQL}
      ORDER BY id
        FOR NO KEY UPDATE OF job SKIP LOCKED

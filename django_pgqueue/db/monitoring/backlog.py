@@ -8,22 +8,25 @@ that reads at most seven times SAMPLED_JOBS.
 
 from collections import Counter
 from collections.abc import Callable, Sequence
+from itertools import chain
 from typing import Any, NamedTuple
 
 from django_pgqueue.core.formatting import AtLeast
 from django_pgqueue.db.base import Connection, fetch
+from django_pgqueue.db.controls.paused_tasks import IS_POSTPONED, current_path
 from django_pgqueue.db.limits.blocked_jobs import live_groups
 from django_pgqueue.db.scan import QueueRange, scan_queues
 
 SAMPLED_JOBS = 10_000
 STATES = ("due", "limited", "retrying", "running")
 
-# Each statement returns the number of a part, a task, a state or NULL for none of STATES, and a count.
+# Each statement returns the number of a part, a task, a state or NULL for none of STATES, a count, and how many of
+# those jobs are postponed.
 _PENDING_SQL = """
-SELECT number, task_path, {state}, count(*)
+SELECT number, task_path, {state}, count(*), count(*) FILTER (WHERE {is_postponed})
   FROM unnest(%(queue_names)s::text[], %(priorities)s::smallint[]) WITH ORDINALITY AS part(name, level, number)
  CROSS JOIN LATERAL (
-        SELECT task_path, attempts
+        SELECT task_path, attempts, available_at, claimed_by, claimed_at
           FROM django_pgqueue_job
          WHERE status = 'pending' AND queue_name = name AND priority = level
            AND available_at {comparison} statement_timestamp()
@@ -32,18 +35,20 @@ SELECT number, task_path, {state}, count(*)
      ) AS job
  GROUP BY 1, 2, 3
 """
-DUE_SQL = _PENDING_SQL.format(state="'due'", comparison="<=")
-LATER_SQL = _PENDING_SQL.format(state="CASE WHEN attempts > 0 THEN 'retrying' END", comparison=">")
+DUE_SQL = _PENDING_SQL.format(state="'due'", comparison="<=", is_postponed="false")
+LATER_SQL = _PENDING_SQL.format(
+    state="CASE WHEN attempts > 0 THEN 'retrying' END", comparison=">", is_postponed=IS_POSTPONED
+)
 
-BLOCKED_SQL = """
+BLOCKED_SQL = f"""
 SELECT number, task_path,
        CASE WHEN id = ANY(%(ready)s::bigint[]) THEN 'due'
             WHEN available_at <= statement_timestamp() THEN 'limited'
             WHEN attempts > 0 THEN 'retrying' END,
-       count(*)
+       count(*), count(*) FILTER (WHERE available_at > statement_timestamp() AND {IS_POSTPONED})
   FROM unnest(%(groups)s::text[]) WITH ORDINALITY AS part(name, number)
  CROSS JOIN LATERAL (
-        SELECT id, task_path, attempts, available_at
+        SELECT id, task_path, attempts, available_at, claimed_by, claimed_at
           FROM django_pgqueue_job
          WHERE lane = name AND status = 'blocked'
          ORDER BY priority * -1, id
@@ -53,17 +58,22 @@ SELECT number, task_path,
 """
 
 RUNNING_SQL = """
-SELECT 1, task_path, 'running', count(*)
+SELECT 1, task_path, 'running', count(*), 0
   FROM (SELECT task_path FROM django_pgqueue_job WHERE status = 'running' ORDER BY lease_until LIMIT %(limit)s) AS job
  GROUP BY task_path
 """
 
 
 class Backlog(NamedTuple):
-    """The *counts* by task and state. In the states that have *lower_bounds*, jobs and tasks may be missing."""
+    """
+    The *counts* by task and state. In the states that have *lower_bounds*, jobs and tasks may be missing.
+
+    *postponed* counts by task the jobs that workers have postponed because it is paused. They are due later.
+    """
 
     counts: Counter[tuple[str, str]]
     lower_bounds: list[str]
+    postponed: Counter[str] = Counter()
 
     @property
     def task_paths(self) -> set[str]:
@@ -75,9 +85,29 @@ class Backlog(NamedTuple):
             state: (AtLeast if state in self.lower_bounds else int)(self.counts[task_path, state]) for state in STATES
         }
 
+    def waiting(self, *task_paths: str) -> int:
+        """Return how many jobs with *task_paths* are due, limited or postponed. A lower bound is an `AtLeast`."""
+        count = sum(
+            self.counts[path, "due"] + self.counts[path, "limited"] + self.postponed[path] for path in task_paths
+        )
+        return AtLeast(count) if set(self.lower_bounds) - {"running"} else count
+
+    def waiting_for(self, paused_path: str) -> int:
+        """Like `waiting`, for the task that is paused under *paused_path*, including its former names."""
+        paths = {*self.task_paths, *self.postponed}
+        return self.waiting(*(path for path in paths if paused_path in (path, current_path(path))))
+
+
+class _Row(NamedTuple):
+    task_path: str
+    state: str | None
+    jobs: int
+    postponed: int
+
 
 class _Sample(NamedTuple):
     counts: Counter[tuple[str, str]]
+    postponed: Counter[str]
     is_partial: bool
 
 
@@ -97,7 +127,7 @@ def read(connection: Connection, ready_ids: list[int]) -> Backlog:
         "running": running.is_partial,
     }
     counts = due.counts + later.counts + blocked.counts + running.counts
-    return Backlog(counts, [state for state in STATES if is_partial[state]])
+    return Backlog(counts, [state for state in STATES if is_partial[state]], later.postponed + blocked.postponed)
 
 
 def _range_parameters(ranges: Sequence[QueueRange]) -> dict[str, Any]:
@@ -107,17 +137,19 @@ def _range_parameters(ranges: Sequence[QueueRange]) -> dict[str, Any]:
 def _sample(
     connection: Connection, sql: str, parts: list[Any], parameters: Callable[[list[Any]], dict[str, Any]]
 ) -> _Sample:
-    found: dict[Any, Counter[tuple[str, str]]] = {}
+    found: dict[Any, list[_Row]] = {}
     unfinished, limit = parts[:SAMPLED_JOBS], 0
     for _ in range(2):
         if not unfinished or SAMPLED_JOBS // len(unfinished) == limit:
             break
         limit = SAMPLED_JOBS // len(unfinished)
-        found |= {part: Counter() for part in unfinished}
-        for number, task_path, state, count in fetch(connection, sql, {**parameters(unfinished), "limit": limit}):
-            found[unfinished[number - 1]][task_path, state] = count
-        unfinished = [part for part in unfinished if found[part].total() == limit]
-    counts: Counter[tuple[str, str]] = Counter()
-    for part in found.values():
-        counts.update({(task_path, state): count for (task_path, state), count in part.items() if state})
-    return _Sample(counts, is_partial=bool(unfinished) or len(parts) > SAMPLED_JOBS)
+        found |= {part: [] for part in unfinished}
+        for number, *columns in fetch(connection, sql, {**parameters(unfinished), "limit": limit}):
+            found[unfinished[number - 1]].append(_Row(*columns))
+        unfinished = [part for part in unfinished if sum(row.jobs for row in found[part]) == limit]
+    sample = _Sample(Counter(), Counter(), is_partial=bool(unfinished) or len(parts) > SAMPLED_JOBS)
+    for row in chain.from_iterable(found.values()):
+        sample.postponed[row.task_path] += row.postponed
+        if row.state:
+            sample.counts[row.task_path, row.state] += row.jobs
+    return sample

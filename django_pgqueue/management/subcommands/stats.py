@@ -10,6 +10,7 @@ from django.core.management.base import CommandError
 from django_pgqueue.core.counters import Counts, Histogram
 from django_pgqueue.core.formatting import HOUR, format_count, format_duration, format_quantile, to_local_time
 from django_pgqueue.core.parsing import parse_duration
+from django_pgqueue.core.text import escape_line
 from django_pgqueue.db.monitoring.backlog import STATES, Backlog
 from django_pgqueue.models.stats import MAX_HOURS, QueueStats, TaskStats, TaskSummary
 from django_pgqueue.monitoring.tasks import read_tasks_and_backlog
@@ -98,6 +99,10 @@ def _tasks(command: Invocation, hours: int) -> tuple[Any, str]:
             f"Unfinished jobs now, and attempts in {_period(hours)}. Percentiles are upper bounds.",
             table(titles, (_task_cells(task, backlog) for task in tasks), NAME_COLUMNS),
         ]
+    parts += [
+        f"Jobs that wait for {escape_line(path)} to be resumed: {format_count(backlog.waiting(path))}."
+        for path in sorted(backlog.postponed)
+    ]
     if backlog.lower_bounds:
         parts.append("There are too many jobs to count them all. A + marks a lower bound, and tasks may be missing.")
     return [_task_object(task, backlog) for task in tasks], "\n\n".join(parts)
