@@ -2,8 +2,8 @@
  * Refresh a part of the page by fetching the page again and patching the DOM in place.
  *
  * Unchanged nodes are kept, which preserves focus, scroll position, text selection and open <details> elements, and
- * never replaces a button under the pointer. Rows are matched by ID. The controls are in refresh.html; once the server
- * leaves them out, as for a job that has finished, refreshing ends.
+ * never replaces a button under the pointer. Rows are matched by ID, also if their order changes. The controls are in
+ * refresh.html; once the server leaves them out, as for a job that has finished, refreshing ends.
  */
 'use strict';
 document.addEventListener('DOMContentLoaded', () => {
@@ -49,12 +49,17 @@ document.addEventListener('DOMContentLoaded', () => {
                 child.remove();
             }
         }
+        const byId = new Map([...current.children].map(child => [child.id, child]));
         let next = current.firstChild;
         for (const child of [...fresh.childNodes]) {
             while (next && next.nodeType === Node.TEXT_NODE && child.nodeType !== Node.TEXT_NODE) {
                 const text = next;
                 next = next.nextSibling;
                 text.remove();
+            }
+            const moved = child.id && child.id !== next?.id && byId.get(child.id);
+            if (moved) {
+                next = current.insertBefore(moved, next);
             }
             if (next && isCounterpart(next, child)) {
                 const known = next;
@@ -75,7 +80,11 @@ document.addEventListener('DOMContentLoaded', () => {
     function update(fresh) {
         const checkboxes = () => [...live.querySelectorAll('tr input.action-select')];
         const before = checkboxes();
+        const focused = document.activeElement;
         patch(live, fresh);
+        if (focused !== document.activeElement) {
+            focused.focus({preventScroll: true}); // A row loses the focus when it is moved.
+        }
         if (checkboxes().some((box, index) => box !== before[index]) || checkboxes().length < before.length) {
             const form = document.getElementById('changelist-form');
             form.replaceWith(form.cloneNode(true));
