@@ -43,6 +43,18 @@ class Problem(NamedTuple):
     link: Link | None = None
 
 
+class Finding(str):
+    """The text of a problem, and its *subject*, about which the overview shows more."""
+
+    subject: object
+
+
+def about(subject: object, text: str) -> Finding:
+    finding = Finding(text)
+    finding.subject = subject
+    return finding
+
+
 class Remedy(str):
     """The text of a remedy that contains a *command*, which the overview shows as code."""
 

@@ -8,7 +8,6 @@ from django.utils.translation import gettext, ngettext
 from django_pgqueue import registry
 from django_pgqueue.core.backends import our_backends
 from django_pgqueue.core.formatting import (
-    AtLeast,
     capped,
     format_count,
     format_duration,
@@ -21,7 +20,7 @@ from django_pgqueue.db.controls.paused_tasks import PausedTask
 from django_pgqueue.db.monitoring.health import COUNT_LIMIT, FailingTask, JobOfUnknownTask, LongJob
 from django_pgqueue.models.task_paths import exact_name
 
-from .problem import Link, Problem, Severity, jobs_page, names, quoted, with_command
+from .problem import Link, Problem, Severity, about, jobs_page, names, quoted, with_command
 
 
 def failing_tasks(tasks: Sequence[FailingTask]) -> Iterator[Problem]:
@@ -33,9 +32,9 @@ def failing_tasks(tasks: Sequence[FailingTask]) -> Iterator[Problem]:
             task.failures,
         ) % {
             "task": registry.name_of(task.task_path),
-            "count": format_count(AtLeast(task.failures) if task.is_truncated else task.failures),
+            "count": format_count(task.capped_failures),
             "since": format_time(task.since),
-            "error": registry.name_of(task.error_class) + (task.http_status and f" ({task.http_status})"),
+            "error": task.error_name,
         }
         if task.dead_letters:
             cause = _filter_for_cause(task, tasks)
@@ -48,7 +47,7 @@ def failing_tasks(tasks: Sequence[FailingTask]) -> Iterator[Problem]:
         else:
             filters = {"status": "retrying", "task": exact_name(task.task_path)}
             remedy = gettext("The jobs will be retried automatically. Read the traceback and fix the cause.")
-        yield Problem("failing_task", Severity.ERROR, text, remedy, jobs_page(**filters))
+        yield Problem("failing_task", Severity.ERROR, about(task, text), remedy, jobs_page(**filters))
 
 
 def _filter_for_cause(task: FailingTask, tasks: Sequence[FailingTask]) -> dict[str, str]:
@@ -122,7 +121,8 @@ def paused_task(pause: PausedTask, backend: str) -> Problem:
         gettext("To resume it, run: %(command)s"),
         manage_command("pgqueue resume-task", pause.task_path, by=pause.paused_by, backend=backend),
     )
-    return Problem("paused_task", Severity.INFO, describe_pause(pause), remedy, Link("django_pgqueue_job_tasks", {}))
+    text = about(pause, describe_pause(pause))
+    return Problem("paused_task", Severity.INFO, text, remedy, Link("django_pgqueue_job_tasks", {}))
 
 
 def only_paused() -> Problem:

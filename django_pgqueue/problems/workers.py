@@ -9,7 +9,7 @@ from django_pgqueue.core.text import manage_command
 from django_pgqueue.db.monitoring.health import ReportedWorker
 from django_pgqueue.db.scan import QueueRange
 
-from .problem import Link, Problem, Severity, describe_backlog, names, quoted, with_command
+from .problem import Link, Problem, Severity, about, describe_backlog, names, quoted, with_command
 from .scope import MAX_WAIT_SECONDS, Scope, interval_of, is_assigned, serves
 
 WORKERS_PAGE = Link("django_pgqueue_worker_changelist", {})
@@ -83,13 +83,16 @@ def _unserved_remedy(workers: Sequence[ReportedWorker], queue_names: Sequence[st
 def drained_workers(workers: Sequence[ReportedWorker]) -> Iterator[Problem]:
     """Yield a notice if an operator has drained any of the *workers*."""
     if drained := sorted(worker.name for worker in workers if worker.is_drained):
-        text = ngettext(
-            "Worker %(workers)s is drained and claims no jobs.",
-            "Workers %(workers)s are drained and claim no jobs.",
-            len(drained),
-        ) % {"workers": names(drained)}
         remedy = gettext("A drain lasts until the worker is resumed or restarted.")
-        yield Problem("drained_worker", Severity.INFO, text, remedy, WORKERS_PAGE)
+        yield Problem("drained_worker", Severity.INFO, about(drained, describe_drained(drained)), remedy, WORKERS_PAGE)
+
+
+def describe_drained(worker_names: Sequence[str]) -> str:
+    return ngettext(
+        "Worker %(workers)s is drained and claims no jobs.",
+        "Workers %(workers)s are drained and claim no jobs.",
+        len(worker_names),
+    ) % {"workers": names(worker_names)}
 
 
 def _runworker_command(scope: Scope, queue_name: str | None = None) -> str:

@@ -43,9 +43,7 @@ def test_page_shows_problem_with_link_to_its_jobs(admin):
     page = text_of(admin.get(OVERVIEW))
 
     assert "<title>(1) Overview | Background jobs |" in page
-    [(text, url)] = re.findall(
-        r'<strong>(send_receipt has had 3 failed attempts[^<]*)</strong>.*?<a href="([^"]*)"', page, re.S
-    )
+    [(text, url)] = re.findall(r'<p>(send_receipt has had 3 failed attempts[^<]*).*?<a href="([^"]*)"', page, re.S)
     assert "OSError" in text
     assert len(admin.get(url.replace("&amp;", "&")).context["cl"].result_list) == 3
 

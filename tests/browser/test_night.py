@@ -64,7 +64,7 @@ def night(start_worker, monkeypatch):
 def test_overview_guides_operator_through_incident(visit, night, start_worker):
     page = visit(viewport={"width": 1440, "height": 900})
     page.goto(OVERVIEW)
-    problems = page.locator(".pgqueue-problems li")
+    problems = page.locator(".pgqueue-problems li:not(#pgqueue-failing)")
 
     def problem(text):
         return problems.filter(has_text=re.compile(text))
@@ -82,11 +82,13 @@ def test_overview_guides_operator_through_incident(visit, night, start_worker):
         expect(each).to_be_visible(timeout=WITHIN)
 
     # Start a worker for the unserved queue, which also replaces the killed one
+    unserved.locator("summary").click()
     [queue] = re.findall(r"runworker --queue (\w+)", unserved.inner_text())
     start_worker("--queue", queue, "--queue", "email")
     expect(unserved).to_have_count(0, timeout=60_000)
 
     # End the session
+    locked.locator("summary").click()
     [statement] = re.findall(r"SELECT pg_terminate_backend\(\d+\)", locked.inner_text())
     here(statement)
     expect(locked).to_have_count(0, timeout=WITHIN)

@@ -172,7 +172,9 @@ def test_first_screen_has_numbers_throughput_and_a_command_to_copy(visit, screen
             expect(page.locator(part)).to_be_in_viewport(ratio=1)
     Worker.objects.filter(hostname="batch-1").delete()
     page.evaluate("document.dispatchEvent(new Event('visibilitychange'))")  # refresh now, which adds a problem
-    page.locator(".pgqueue-problems li", has_text="No worker serves").get_by_role("button", name="Copy").press("Enter")
+    unserved = page.locator(".pgqueue-problems li", has_text="No worker serves")
+    unserved.locator("summary").press("Enter")
+    unserved.get_by_role("button", name="Copy").press("Enter")
 
     wait_until(lambda: page.evaluate("navigator.clipboard.readText()") == "manage.py runworker", "the command")
 

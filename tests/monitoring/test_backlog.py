@@ -1,20 +1,29 @@
 """The numbers of unfinished jobs by task, on the Tasks page and in ``pgqueue stats --by-task``."""
 
 import json
+import re
 from io import StringIO
 
 import pytest
 from django.core.management import call_command
+from django.db import connection
 
 from django_pgqueue.admin.job_pages import task_stats
 from django_pgqueue.core.keys import Group
+from django_pgqueue.core.outcomes import Postponed
+from django_pgqueue.db.controls import paused_tasks
 from django_pgqueue.db.limits import blocked_jobs
 from django_pgqueue.db.monitoring import backlog
-from tests.support.admin_pages import LIST, make_job, shown_ids, text_of
-from tests.support.helpers import enqueue_jobs
-from tests.support.limits import ONE, TWO, admit, enqueue_in, member
+from django_pgqueue.models import Job
+from tests.support.admin_pages import LIST, NOON, OVERVIEW, make_job, shown_ids, text_of
+from tests.support.app.paused_tasks import harmful
+from tests.support.helpers import claim_jobs, enqueue_jobs
+from tests.support.incident import postpone, postponed_columns
+from tests.support.limits import ONE, ORDER, TWO, admit, enqueue_in, member
 from tests.support.monitoring import append
 from tests.support.rows import HOUR, from_now
+
+PAUSED = harmful.module_path
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("in_english")]
 
@@ -69,10 +78,75 @@ def test_a_busy_group_is_found_among_many(monkeypatch):
     assert (flood["due"], flood["limited"], flood["lower_bounds"]) == (1, 29, ["limited", "retrying"])
 
 
-def test_a_task_with_a_backlog_is_not_cut_off(admin, monkeypatch):
+@pytest.mark.parametrize("is_postponed", [False, True])
+def test_a_task_with_a_backlog_is_not_cut_off(admin, monkeypatch, is_postponed):
     monkeypatch.setattr(task_stats, "SHOWN_TASKS", 1)
     append(task_path="shop.frequent", done=9)
     append(task_path="shop.rare", done=1)
-    make_job(task_path="shop.flood")
+    make_job(task_path="shop.flood", **(postponed_columns() if is_postponed else {}))
 
     assert [row.name for row in admin.get(f"{LIST}tasks/").context["tasks"]] == ["frequent", "flood"]
+
+
+# ---- paused tasks
+
+
+def waiting_counts(client):
+    """The numbers of waiting jobs on the overview, and in the notices and rows of the Tasks page."""
+    overview, tasks = text_of(client.get(OVERVIEW)), text_of(client.get(f"{LIST}tasks/"))
+    label = r">([\d+]+) waiting<"
+    return re.findall(label, overview), re.findall(r"Waiting jobs: ([\d+]+)\.", tasks), re.findall(label, tasks)
+
+
+@pytest.mark.system
+@pytest.mark.django_db(transaction=True)
+def test_jobs_that_a_worker_has_postponed_are_counted(viewer):
+    paused_tasks.pause(connection, PAUSED, "ada")
+    enqueue_jobs(2, task_path=PAUSED)
+    Job.objects.settle([Postponed(claim, task_path=PAUSED) for claim in claim_jobs(2)])
+
+    call_command("pgqueue", "stats", "--by-task", stdout=(output := StringIO()))
+
+    assert waiting_counts(viewer) == (["2"], ["2"], ["2"])
+    assert f"Jobs that wait for {PAUSED} to be resumed: 2." in output.getvalue()
+    assert by_task() == {}  # The JSON document has only the tasks and states that it had when it was released.
+
+
+def test_every_job_that_waits_only_for_the_pause_is_counted_once(viewer):
+    paused_tasks.pause(connection, PAUSED, "ada")
+    for attempts in (0, 1):
+        postpone(PAUSED, attempts=attempts)
+        member(ONE, task_path=PAUSED, attempts=attempts, lane_state="scheduled", **postponed_columns())
+        make_job(task_path=PAUSED, attempts=attempts, available_at=from_now(HOUR))
+        member(ONE, task_path=PAUSED, attempts=attempts, lane_state="scheduled", available_at=from_now(HOUR))
+    postpone(PAUSED, **postponed_columns(-5))
+    member(TWO, task_path=PAUSED, **postponed_columns(-5))
+    enqueue_in([ORDER] * 3, task_path=PAUSED)
+    for status in ("running", "held", "failed"):
+        make_job(status, task_path=PAUSED)
+    make_job(task_path="a.other")
+
+    assert waiting_counts(viewer) == (["9"], ["9"], ["9"])
+    assert by_task()[PAUSED]["retrying"] == 4
+
+
+def test_each_pause_counts_the_jobs_of_its_task_under_any_name(viewer):
+    for path in ("a.idle", "a.removed", PAUSED):
+        paused_tasks.pause(connection, path, "ada")
+    postpone("a.removed", 4)
+    postpone(PAUSED)
+    postpone(PAUSED.replace("harmful", "former_name"), 2)
+
+    assert waiting_counts(viewer) == (["0", "4", "3"], ["0", "4", "3"], ["4", "2", "1"])
+
+
+@pytest.mark.parametrize(
+    ("columns", "shown"), [({}, "4+"), ({"available_at": NOON}, "5+"), ({"status": "running"}, "1")]
+)
+def test_the_backlog_of_a_paused_task_is_capped(viewer, monkeypatch, columns, shown):
+    monkeypatch.setattr(backlog, "SAMPLED_JOBS", 4)
+    paused_tasks.pause(connection, PAUSED, "ada")
+    postpone(PAUSED)
+    postpone(PAUSED, 9, **columns)
+
+    assert waiting_counts(viewer) == ([shown], [shown], [shown])

@@ -58,7 +58,11 @@ def fill():
     failed_at = now - timedelta(minutes=OUTAGE_MINUTES.start)
     for job in _jobs(12, "failed", paths[1], attempts=1, finished_at=failed_at):
         make_attempt(
-            job, error_class="builtins.ConnectionRefusedError", fingerprint="9c41e07b5d2a86f3", ended_at=failed_at
+            job,
+            message="[Errno 111] Connection refused",
+            error_class="builtins.ConnectionRefusedError",
+            fingerprint="9c41e07b5d2a86f3",
+            ended_at=failed_at,
         )
 
 

@@ -9,14 +9,14 @@ session that holds the lock and shows the sections that could be read.
 """
 
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any, NamedTuple, cast
 from urllib.parse import urlencode
 
 from django.apps import apps
 from django.contrib.admin import AdminSite
 from django.contrib.admin.sites import all_sites
-from django.db import OperationalError, ProgrammingError, connections, models
+from django.db import ProgrammingError, connections, models
 from django.http import HttpRequest
 from django.urls import NoReverseMatch, reverse
 from django.utils.functional import cached_property
@@ -24,40 +24,29 @@ from django.utils.html import format_html
 from django.utils.translation import gettext
 
 from django_pgqueue.admin import navigation, paused_queues
-from django_pgqueue.admin.action_labels import REQUEUE
-from django_pgqueue.admin.action_names import for_failed_jobs, list_actions
+from django_pgqueue.admin.action_names import list_actions
 from django_pgqueue.admin.actions import JobActionsAdmin
+from django_pgqueue.admin.locked_tables import unless_locked
 from django_pgqueue.admin.readonly import ReadOnlyAdmin, missing_migrations_message, unsupported_database_message
 from django_pgqueue.admin.rendering import worker_load, worker_state
-from django_pgqueue.admin.rendering.display import copyable
 from django_pgqueue.core.formatting import format_count, format_duration
 from django_pgqueue.core.queue_lists import describe_queues
 from django_pgqueue.core.queues import Queues
 from django_pgqueue.core.states import Status
-from django_pgqueue.db.base import is_lock_conflict
 from django_pgqueue.models import Job, Pause, Worker
 from django_pgqueue.models.databases import jobs_database
 from django_pgqueue.models.stats import QueueStats, Stats, TimeStats
 from django_pgqueue.monitoring.recent import last_hour
-from django_pgqueue.problems.detection import detect_problems, read_transaction
-from django_pgqueue.problems.problem import Link, Problem, Remedy, Severity
+from django_pgqueue.problems.detection import detect_problems
+from django_pgqueue.problems.problem import Link, Problem, Severity
 
 from . import key_numbers
 from .periods import Period, period, quarters_of_day
+from .problems import ProblemList, ProblemRow
 
 REFRESH_SECONDS = 5
 SHOWN_WORKERS = 100
 SHOWN_JOBS = 3  # per worker, longest-running first
-
-
-class ProblemRow(NamedTuple):
-    """A problem, its remedy, and the URL of a related admin page. If *can_requeue*, a button requeues its jobs."""
-
-    text: str
-    remedy: str
-    severity: str
-    url: str | None
-    can_requeue: bool
 
 
 class QueueRow(NamedTuple):
@@ -162,17 +151,8 @@ class Overview:
         """The current problems, most severe first, or a single entry reporting that there are none."""
         if not self.can_view_jobs:
             return []
-        return [
-            ProblemRow(text, _remedy_html(remedy), severity, self._permitted_url(link), self._can_requeue(kind, link))
-            for kind, severity, text, remedy, link in self._detected
-        ]
-
-    def _can_requeue(self, kind: str, link: Link | None) -> bool:
-        """Only a failing task links to dead letters with one cause, for which one fix can be enough."""
-        if kind != "failing_task" or link is None or link.query["status"] != Status.FAILED:
-            return False
         job_admin = cast(JobActionsAdmin, self._site.get_model_admin(Job))
-        return bool(job_admin.offered_actions(for_failed_jobs(self._request), [REQUEUE]))
+        return list(ProblemList(self._detected, self._database, self._request, job_admin, self._permitted_url).rows())
 
     @cached_property
     def _detected(self) -> list[Problem]:
@@ -193,17 +173,7 @@ class Overview:
     @cached_property
     def stats(self) -> OverviewStats | None:
         """The data for the queue table and the charts, or ``None`` if the tables are locked."""
-        return self._read(self._read_stats)
-
-    def _read(self, read: Callable[[], Any]) -> Any:
-        """Return the result of *read*, or ``None`` if the tables are locked."""
-        try:
-            with read_transaction(self._database):
-                return read()
-        except OperationalError as error:
-            if not is_lock_conflict(error):
-                raise
-            return None
+        return unless_locked(self._database, self._read_stats)
 
     def _read_stats(self) -> OverviewStats:
         hour = last_hour(connections[self._database])
@@ -274,8 +244,9 @@ class Overview:
         """The workers and their running jobs, or ``None`` if the worker table is locked."""
         workers = Worker.objects.using(self._database).with_silence().order_by("name")
         reads_jobs = self.can_view_jobs and not self._is_locked
-        found = self._read(
-            lambda: (list(workers[:SHOWN_WORKERS]), worker_state.running_jobs(self._database) if reads_jobs else {})
+        found = unless_locked(
+            self._database,
+            lambda: (list(workers[:SHOWN_WORKERS]), worker_state.running_jobs(self._database) if reads_jobs else {}),
         )
         return None if found is None else list(self._with_jobs(*found))
 
@@ -326,11 +297,3 @@ class Overview:
     def _url(self, name: str, query: dict[str, str] | None = None, args: list[Any] | None = None) -> str:
         url = reverse(f"admin:{name}", args=args, current_app=self._site.name)
         return f"{url}?{urlencode(query)}" if query else url
-
-
-def _remedy_html(remedy: str) -> str:
-    """Return *remedy* with its command, if it has one, as copyable code."""
-    if not isinstance(remedy, Remedy):
-        return remedy
-    before, command, after = remedy.partition(remedy.command)
-    return format_html("{}{}{}", before, copyable(command), after)

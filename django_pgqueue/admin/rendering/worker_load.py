@@ -7,28 +7,23 @@ imports the overview.
 
 from collections import Counter
 
-from django.db import OperationalError
 from django.db.models import Count
 
+from django_pgqueue.admin.locked_tables import unless_locked
 from django_pgqueue.core.queues import worker_name_from_owner
 from django_pgqueue.core.states import Status
-from django_pgqueue.db.base import is_lock_conflict
 from django_pgqueue.models import Job, Worker
-from django_pgqueue.problems.detection import read_transaction
 
 
 def count_running(database: str) -> Counter[str] | None:
     """Return the number of running jobs by worker name, or ``None`` if the job table is locked."""
     jobs = Job.objects.using(database).filter(status=Status.RUNNING).order_by()
-    counts: Counter[str] = Counter()
-    try:
-        with read_transaction(database):
-            for owner, count in jobs.values_list("claimed_by").annotate(count=Count("*")):
-                counts[worker_name_from_owner(owner or "")] += count
-    except OperationalError as error:
-        if not is_lock_conflict(error):
-            raise
+    rows = unless_locked(database, lambda: list(jobs.values_list("claimed_by").annotate(count=Count("*"))))
+    if rows is None:
         return None
+    counts: Counter[str] = Counter()
+    for owner, count in rows:
+        counts[worker_name_from_owner(owner or "")] += count
     return counts
 
 

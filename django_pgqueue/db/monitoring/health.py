@@ -10,6 +10,8 @@ from collections.abc import Sequence
 from datetime import datetime
 from typing import Any, NamedTuple
 
+from django_pgqueue import registry
+from django_pgqueue.core.formatting import AtLeast
 from django_pgqueue.db.base import Connection, fetch
 from django_pgqueue.db.scan import QueueRange
 from django_pgqueue.db.workers import CLOCK_TOLERANCE_SECONDS, RELEASE_OF, SILENT_AFTER_SECONDS
@@ -92,7 +94,7 @@ WITH latest AS MATERIALIZED ({attempts}), recent AS (
 SELECT task_path, error_class, count(*), {is_truncated},
        count(*) FILTER (WHERE is_last AND status = 'failed'),
        min(ended_at), array_agg(DISTINCT fingerprint),
-       (SELECT backend FROM django_pgqueue_job WHERE id = max(failure.job_id))
+       (SELECT backend FROM django_pgqueue_job WHERE id = max(failure.job_id)), max(failure.id)
   FROM failure
  WHERE task_path IS NOT NULL
  GROUP BY task_path, error_class, substring(fingerprint FROM '-[0-9]{{3}}$')  -- an HTTP status
@@ -368,6 +370,15 @@ class FailingTask(NamedTuple):
     since: datetime
     fingerprints: list[str]
     backend: str
+    last_attempt_id: int | None = None
+
+    @property
+    def capped_failures(self) -> int:
+        return AtLeast(self.failures) if self.is_truncated else self.failures
+
+    @property
+    def error_name(self) -> str:
+        return registry.name_of(self.error_class) + (self.http_status and f" ({self.http_status})")
 
     @property
     def http_status(self) -> str:

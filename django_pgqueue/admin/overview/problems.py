@@ -1,0 +1,206 @@
+"""
+Present the problems on the overview, so that those of an incident fit on one screen.
+
+A failing task, a pause or a drain takes one line, and its remedy is folded away. So is every remedy with a command.
+The lines also show details that `find_problems` doesn't read. A detail is left out if its table is locked.
+"""
+
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from hashlib import sha256
+from typing import Any, NamedTuple
+
+from django.db import connections
+from django.http import HttpRequest
+from django.utils.functional import cached_property
+from django.utils.html import format_html
+from django.utils.text import Truncator
+from django.utils.translation import ngettext
+
+from django_pgqueue import registry
+from django_pgqueue.admin.action_labels import REQUEUE
+from django_pgqueue.admin.action_names import for_failed_jobs
+from django_pgqueue.admin.actions import JobActionsAdmin
+from django_pgqueue.admin.locked_tables import unless_locked
+from django_pgqueue.admin.rendering import worker_load
+from django_pgqueue.admin.rendering.display import copyable
+from django_pgqueue.core.formatting import format_count
+from django_pgqueue.core.states import Status
+from django_pgqueue.db.monitoring import backlog
+from django_pgqueue.models import Job, JobAttempt, Worker
+from django_pgqueue.models.calls import CALL_COLUMNS, PREVIEW_BYTES, call_of, with_json_text
+from django_pgqueue.models.statuses import ready_ids
+from django_pgqueue.problems import workers
+from django_pgqueue.problems.problem import Link, Problem, Remedy, names
+
+ONE_LINE_KINDS = ("failing_task", "paused_queue", "paused_task", "paused_group", "limit_override", "drained_worker")
+SHOWN_MESSAGES = 100  # Masking one needs the arguments of its job.
+SHOWN_MESSAGE_CHARS = 200
+
+
+class Failure(NamedTuple):
+    """The line of a failing task. *message* is that of its latest failed attempt, and may be empty."""
+
+    task: str
+    attempts: str
+    error: str
+    message: str
+
+
+class ProblemRow(NamedTuple):
+    """
+    A problem, its remedy, and the URL of a related admin page. If *can_requeue*, a button requeues its jobs.
+
+    The *id* stays the same while the problem lasts, so that a refresh keeps its remedy open. *waiting* is the number of
+    a paused task's jobs.
+    """
+
+    text: str
+    remedy: str
+    severity: str
+    url: str | None
+    can_requeue: bool
+    id: str = ""
+    is_folded: bool = False
+    is_one_line: bool = False
+    failure: Failure | None = None
+    waiting: str = ""
+
+    @property
+    def is_failure(self) -> bool:
+        return self.failure is not None
+
+
+class ProblemList:
+    """The *problems* in *database*, for a user who may view jobs. *url_of* returns a link's URL, if permitted."""
+
+    def __init__(
+        self,
+        problems: Sequence[Problem],
+        database: str,
+        request: HttpRequest,
+        job_admin: JobActionsAdmin,
+        url_of: Callable[[Link | None], str | None],
+    ) -> None:
+        self._problems = problems
+        self._database = database
+        self._request = request
+        self._job_admin = job_admin
+        self._url_of = url_of
+
+    def rows(self) -> Iterator[ProblemRow]:
+        seen: Counter[str] = Counter()
+        for problem in self._problems:
+            key = _key(problem)
+            for text in self._texts(problem):
+                seen[key] += 1
+                yield self._row(problem, text, f"pgqueue-problem-{key}-{seen[key]}")
+
+    def _row(self, problem: Problem, text: str, row_id: str) -> ProblemRow:
+        is_one_line = problem.kind in ONE_LINE_KINDS
+        return ProblemRow(
+            text=text,
+            remedy=_remedy_html(problem.remedy),
+            severity=problem.severity,
+            url=self._url_of(problem.link),
+            can_requeue=self._can_requeue(problem),
+            id=row_id,
+            # The first steps are instructions for a page that has nothing else to show.
+            is_folded=is_one_line or (isinstance(problem.remedy, Remedy) and problem.kind != "first_steps"),
+            is_one_line=is_one_line,
+            failure=self._failure(problem),
+            waiting=self._waiting(problem),
+        )
+
+    # Failing tasks
+
+    def _can_requeue(self, problem: Problem) -> bool:
+        """Only a failing task links to dead letters with one cause, for which one fix can be enough."""
+        if problem.kind != "failing_task" or problem.link is None or problem.link.query["status"] != Status.FAILED:
+            return False
+        return bool(self._job_admin.offered_actions(for_failed_jobs(self._request), [REQUEUE]))
+
+    def _failure(self, problem: Problem) -> Failure | None:
+        if (task := _subject(problem, "failing_task")) is None:
+            return None
+        message = Truncator(self._messages.get(task.last_attempt_id, "")).chars(SHOWN_MESSAGE_CHARS)
+        return Failure(registry.name_of(task.task_path), format_count(task.capped_failures), task.error_name, message)
+
+    @cached_property
+    def _messages(self) -> dict[int, str]:
+        """The masked messages by attempt ID, of those jobs whose page the user may open."""
+        attempts, jobs = unless_locked(self._database, self._read_attempts) or ([], [])
+        may_open = self._job_admin.has_view_or_change_permission
+        calls = {job.pk: call_of(job) for job in jobs if may_open(self._request, job)}
+        return {
+            attempt_id: calls[job_id].scrub(message)
+            for attempt_id, job_id, message in attempts
+            if job_id in calls and calls[job_id].is_complete
+        }
+
+    def _read_attempts(self) -> tuple[list[tuple[int, int, str]], list[Job]]:
+        ids = [task.last_attempt_id for problem in self._problems if (task := _subject(problem, "failing_task"))]
+        attempts = JobAttempt.objects.using(self._database).filter(pk__in=ids[:SHOWN_MESSAGES])
+        found = list(attempts.values_list("pk", "job_id", "message"))
+        jobs = self._job_admin.get_queryset(self._request).filter(pk__in=[job_id for _, job_id, _ in found])
+        return found, list(with_json_text(jobs.order_by(), PREVIEW_BYTES, CALL_COLUMNS))
+
+    # Paused tasks
+
+    def _waiting(self, problem: Problem) -> str:
+        pause = _subject(problem, "paused_task")
+        return format_count(self._backlog.waiting_for(pause.task_path)) if pause and self._backlog else ""
+
+    @cached_property
+    def _backlog(self) -> backlog.Backlog | None:
+        database = self._database
+        return unless_locked(database, lambda: backlog.read(connections[database], ready_ids(database)))
+
+    # Drains
+
+    def _texts(self, problem: Problem) -> list[str]:
+        """A drain has one text for the workers that still have jobs, and one for the others."""
+        drained = _subject(problem, "drained_worker") or []
+        busy = [name for name in drained if name in self._draining]
+        if not busy:
+            return [problem.text]
+        idle = [name for name in drained if name not in busy]
+        draining = ngettext(
+            "Worker %(workers)s is draining: it finishes its jobs and claims no more.",
+            "Workers %(workers)s are draining: they finish their jobs and claim no more.",
+            len(busy),
+        )
+        return [draining % {"workers": names(busy)}, *([workers.describe_drained(idle)] if idle else [])]
+
+    @cached_property
+    def _draining(self) -> set[str]:
+        """The names of the workers that the table of workers shows as draining."""
+        drained = Worker.objects.using(self._database).with_silence().filter(drained_at__isnull=False)
+        counts = worker_load.count_running(self._database)
+        return {
+            worker.name
+            for worker in unless_locked(self._database, lambda: list(drained)) or []
+            if worker.state(has_jobs=counts is None or counts[worker.name] > 0) == "draining"
+        }
+
+
+def _subject(problem: Problem, kind: str) -> Any:
+    # A running process of 0.11.0 imports this module late, and its texts have no subject.
+    return getattr(problem.text, "subject", None) if problem.kind == kind else None
+
+
+def _key(problem: Problem) -> str:
+    """Identify *problem* without the counts and times in its text. Similar problems may have the same key."""
+    if task := _subject(problem, "failing_task"):
+        parts: object = (task.task_path, task.error_class, task.http_status)
+    else:
+        parts = (problem.kind, problem.remedy, problem.link)
+    return sha256(ascii(parts).encode()).hexdigest()[:12]
+
+
+def _remedy_html(remedy: str) -> str:
+    """Return *remedy* with its command, if it has one, as copyable code."""
+    if not isinstance(remedy, Remedy):
+        return remedy
+    before, command, after = remedy.partition(remedy.command)
+    return format_html("{}{}{}", before, copyable(command), after)
