@@ -36,7 +36,7 @@ from .actions import JobActionsAdmin, selects_across
 from .changelist import EVERYWHERE_VAR, SORTED_TABLE, Access, CappedPaginator, JobChangeList, access_for, pinned_job_ids
 from .job_columns import JobColumnsAdmin
 from .job_pages import dead_letters, groups, overrides, paused_tasks, task_stats
-from .rendering import job_detail, job_summary, tracebacks
+from .rendering import job_detail, job_links, job_summary, tracebacks
 from .rendering.display import status_html
 
 MAX_CHANGED_MATCHES = 100_000  # of a text search, whose IDs are sent with each batch
@@ -180,12 +180,17 @@ class JobAdmin(JobActionsAdmin, JobColumnsAdmin):
 
     def render_change_form(self, request: HttpRequest, context: dict[str, Any], *args: Any, **kwargs: Any) -> Any:
         if (obj := context["original"]) is not None:
-            context.update(self._job_context(obj))
+            context.update(self._job_context(request, obj))
         return super().render_change_form(request, context, *args, **kwargs)
 
-    def _job_context(self, job: Job) -> dict[str, Any]:
+    def _job_context(self, request: HttpRequest, job: Job) -> dict[str, Any]:
         call, now, list_url = call_of(job), timezone.now(), self.url("changelist")
         attempts, are_all = job_detail.attempts(job, call)
+        workers = job_links.workers_html(
+            request, self.admin_site, [job.claimed_by, *(each.worker for each in attempts)]
+        )
+        attempts = [attempt._replace(worker=workers.get(attempt.worker, "")) for attempt in attempts]
+        worker = workers.get(job.claimed_by or "", "")
         failure = next((attempt for attempt in attempts if attempt.error_class), None)
         last_error = call.scrub(job.last_error or "") or (
             f"{failure.error_class}: {failure.message}" if failure else ""
@@ -198,7 +203,8 @@ class JobAdmin(JobActionsAdmin, JobColumnsAdmin):
             "list_url": list_url,
             "is_live": job.status in LIVE,
             "status": status_html(job, now),
-            "summary": job_summary.summary_html(job, call, error_class, now, list_url, self.admin_site.name),
+            "summary": job_summary.summary_html(job, call, error_class, now, list_url, self.admin_site.name, worker),
+            "outcome_url": job_links.outcome_url(request, self.admin_site, job),
             "progress": job_summary.progress_html(job, call),
             "pauses": [pause for pause in pauses if pause.queue_name == job.queue_name],
             "last_error": "" if job.status == Status.DONE else last_error,
@@ -208,7 +214,7 @@ class JobAdmin(JobActionsAdmin, JobColumnsAdmin):
             "result": job_detail.result(job, call),
             "dependencies": job_detail.dependencies(job, list_url, now),
             "dependents": job_detail.dependents(job, list_url, now),
-            "details": list(job_detail.details(job, call, list_url)),
+            "details": list(job_detail.details(job, call, list_url, worker)),
             "timeline": job_detail.timeline(job),
             "history": job_detail.history(job, call, list_url, now),
             "attempts": attempts,

@@ -78,14 +78,14 @@ def test_tables_fit_a_laptop_and_a_phone(visit):
     assert page.get_by_role("row", name="send_receipt").bounding_box()["height"] < 3 * 20  # A line has 20 pixels.
 
 
-def test_an_error_has_more_room_than_the_whole_name_of_its_worker(visit):
+def test_an_error_has_more_room_than_the_name_of_its_worker(visit):
     job = make_job("failed", attempts=1)
     attempt = make_attempt(job, worker=f"{POD}:1:4c1d9e2a:17:80b3f6d1/1", message="The recipient was refused.")
     page = visit(viewport={"width": 1280, "height": 720})
 
     page.goto(page_of(job))
 
-    error, worker = (page.get_by_role("cell", name=text) for text in (attempt.message, attempt.worker))
+    error, worker = (page.get_by_role("cell", name=text) for text in (attempt.message, POD))
     assert error.bounding_box()["width"] > 1.5 * worker.bounding_box()["width"]
     assert worker.evaluate_all(OVERFLOWS) == [0]
 

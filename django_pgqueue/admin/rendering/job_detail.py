@@ -105,8 +105,8 @@ def result(job: Job, call: Call) -> str:
     return text_html(call.scrub(text))
 
 
-def details(job: Job, call: Call, list_url: str) -> Iterator[Fact]:
-    """Yield the options of *job*, except those that it doesn't have."""
+def details(job: Job, call: Call, list_url: str, worker: str = "") -> Iterator[Fact]:
+    """Yield the options of *job*, except those that it doesn't have. *worker* is the markup for its worker."""
 
     def link(name: str, value: str) -> str:
         return format_html('<a href="{}?{}">{}</a>', list_url, urlencode({name: value}), value)
@@ -126,7 +126,7 @@ def details(job: Job, call: Call, list_url: str) -> Iterator[Fact]:
         Fact(gettext("Job key"), call.scrub(job.job_key or "")),
         Fact(gettext("Concurrency group"), call.scrub(job.lane or "")),
         Fact(gettext("Deferred call"), deferred_call(job)),
-        Fact(gettext("Worker"), job.claimed_by),
+        Fact(gettext("Worker"), worker or job.claimed_by),
         Fact(gettext("Backend"), job.backend != "default" and job.backend),
     ]
     yield from (fact for fact in optional if fact.value)

@@ -27,8 +27,10 @@ SHOWN_MESSAGE_CHARS = 200
 HAVE_RUN_TIME = (Status.RUNNING, Status.DONE, Status.FAILED)
 
 
-def summary_html(job: Job, call: Call, error_class: str, now: datetime, list_url: str, site_name: str) -> SafeString:
-    """Describe the state of *job*. *error_class* is that of its last failed attempt, if any."""
+def summary_html(
+    job: Job, call: Call, error_class: str, now: datetime, list_url: str, site_name: str, worker: str = ""
+) -> SafeString:
+    """Describe the state of *job*. *error_class* is that of its last failed attempt, if any. *worker* is markup."""
     if pause := task_pause(job):
         return format_html("{}", pause)
     if shown_status(job, now) in (Status.BLOCKED, Status.HELD) and (
@@ -39,7 +41,7 @@ def summary_html(job: Job, call: Call, error_class: str, now: datetime, list_url
         "attempt": job.attempts,
         "max_attempts": job.max_attempts,
         "error": error_class.rpartition(".")[2] or gettext("an error"),
-        "worker": worker_name_from_owner(job.claimed_by or ""),
+        "worker": worker or worker_name_from_owner(job.claimed_by or ""),
         "due": relative_time(job.available_at, now),
         "waited": duration_in_words(seconds_between(job.available_at, now)),
         "finished": job.finished_at and relative_time(job.finished_at, now),

@@ -1,0 +1,65 @@
+"""
+Link a job's page to its workers, and to the effect that holds it.
+
+The admin classes of those models decide what a user may open, and a project may have unregistered them.
+"""
+
+from collections.abc import Iterable
+
+from django.contrib.admin import AdminSite
+from django.http import HttpRequest
+from django.urls import reverse
+from django.utils.html import format_html
+
+from django_pgqueue.admin.locked_tables import unless_locked
+from django_pgqueue.core.queues import worker_name_from_owner
+from django_pgqueue.models import Effect, Job, Worker
+from django_pgqueue.models.effects import holding_effect
+
+from .display import breakable
+
+
+def workers_html(request: HttpRequest, site: AdminSite, owners: Iterable[str | None]) -> dict[str, str]:
+    """
+    Return the worker's name for each of the *owners* of claims, as a link if its row still exists.
+
+    The tooltip has the owner, which also identifies the child process.
+    """
+    names = {owner: _worker_name(owner) for owner in owners if owner}
+    urls = _worker_urls(request, site, set(names.values()))
+    return {
+        owner: format_html('<a href="{}" title="{}">{}</a>', urls[name], owner, breakable(name))
+        if name in urls
+        else format_html('<span title="{}">{}</span>', owner, breakable(name))
+        for owner, name in names.items()
+    }
+
+
+def _worker_name(owner: str) -> str:
+    """``pgqueue run`` claims a job without a worker."""
+    return owner if owner.endswith(":foreground") else worker_name_from_owner(owner)
+
+
+def _worker_urls(request: HttpRequest, site: AdminSite, names: set[str]) -> dict[str, str]:
+    if not (names and site.is_registered(Worker)):
+        return {}
+    model_admin = site.get_model_admin(Worker)
+    if not model_admin.has_view_or_change_permission(request):
+        return {}
+    workers = model_admin.get_queryset(request).filter(name__in=names)
+    return {
+        worker.name: reverse("admin:django_pgqueue_worker_change", args=[worker.pk], current_app=site.name)
+        for worker in unless_locked(workers.db, lambda: list(workers)) or []
+        if model_admin.has_view_or_change_permission(request, worker)
+    }
+
+
+def outcome_url(request: HttpRequest, site: AdminSite, job: Job) -> str | None:
+    """Return the URL of the form for the effect that holds *job*, if the user can record its outcome."""
+    if not (site.is_registered(Effect) and (effect_id := holding_effect(job))):
+        return None
+    model_admin = site.get_model_admin(Effect)
+    effect = model_admin.get_queryset(request).filter(pk=effect_id).first()
+    if effect is None or not model_admin.has_change_permission(request, effect):
+        return None
+    return reverse("admin:django_pgqueue_effect_change", args=[effect_id], current_app=site.name)
