@@ -5,6 +5,7 @@ from typing import Any
 
 from django import forms
 from django.contrib import admin, messages
+from django.contrib.admin.views.main import ChangeList
 from django.db import connections, models
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.urls import reverse
@@ -21,6 +22,7 @@ from django_pgqueue.models.pauses import IS_ACTIVE
 
 from .history import operator_name
 from .readonly import ReadOnlyAdmin
+from .rendering.cards import label_columns
 from .rendering.display import datetime_html
 
 
@@ -82,6 +84,11 @@ class PauseAdmin(ReadOnlyAdmin):
 
     def get_queryset(self, request: HttpRequest) -> models.QuerySet:
         return super().get_queryset(request).filter(IS_ACTIVE)
+
+    def get_changelist_instance(self, request: HttpRequest) -> ChangeList:
+        changelist = super().get_changelist_instance(request)
+        label_columns(changelist, ("by", "since", "end", "note", "unacknowledged_by"))
+        return changelist
 
     def get_fields(self, request: HttpRequest, obj: Pause | None = None) -> Any:
         return PauseForm.Meta.fields if obj is None else self.fields

@@ -10,8 +10,6 @@ from django.contrib.admin.views.main import ChangeList
 from django.db import models
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.urls import reverse
-from django.utils.html import format_html
-from django.utils.text import capfirst
 from django.utils.translation import gettext, ngettext
 from django.utils.translation import gettext_lazy as _
 
@@ -22,6 +20,7 @@ from django_pgqueue.models.workers import WorkerQuerySet
 from .action_names import list_actions
 from .readonly import ReadOnlyAdmin
 from .rendering import worker_load, worker_state
+from .rendering.cards import labeled
 from .rendering.display import breakable, relative_time
 from .rendering.identifiers import replace_columns
 
@@ -39,12 +38,7 @@ class Button(NamedTuple):
 @admin.display(description=_("queues"), ordering="queues")
 def queues(worker: Worker) -> str:
     """The column that replaces the field of this name."""
-    return _labeled(_("queues"), breakable(describe_queues(worker)))
-
-
-def _labeled(label: Any, value: str) -> str:
-    """On a phone, the list has no columns, and shows *label* above the value."""
-    return format_html('<span data-label="{}">{}</span>', capfirst(label), value)
+    return labeled(_("queues"), breakable(describe_queues(worker)))
 
 
 @admin.register(Worker)
@@ -185,7 +179,7 @@ class WorkerAdmin(ReadOnlyAdmin):
     def running(self, worker: Worker) -> str:
         busy = worker_load.busy_slots(worker, self._job_count(worker))
         text = gettext("%(running)s of %(slots)s") % {"running": busy, "slots": worker.concurrency}
-        return _labeled(_("Running"), text)
+        return labeled(_("Running"), text)
 
     @admin.display(description=_("alive"), boolean=True)
     def is_alive(self, worker: Any) -> bool | None:
@@ -193,11 +187,11 @@ class WorkerAdmin(ReadOnlyAdmin):
 
     @admin.display(description=_("started"), ordering="started_at")
     def started(self, worker: Worker) -> str:
-        return _labeled(_("started"), relative_time(worker.started_at))
+        return labeled(_("started"), relative_time(worker.started_at))
 
     @admin.display(description=_("last heartbeat"), ordering="seen_at")
     def seen(self, worker: Worker) -> str:
-        return _labeled(_("last heartbeat"), relative_time(worker.seen_at))
+        return labeled(_("last heartbeat"), relative_time(worker.seen_at))
 
     @admin.display(description=_("last loop iteration"), ordering="turned_at")
     def last_iteration(self, worker: Worker) -> str | None:

@@ -4,6 +4,7 @@ import re
 from datetime import UTC, datetime
 
 import pytest
+from django.contrib.admin import display
 from django.db import connection
 
 from django_pgqueue.admin import PauseAdmin
@@ -40,7 +41,7 @@ def test_outage_is_shown_on_job_list(admin):
     page = text_of(admin.get(JOBS))
 
     assert "The queue <strong>email</strong> was paused by an outage on" in page and "The provider is down." in page
-    assert re.search(r"outage on [A-Z][a-z.]+ \d+, \d{4}, \d\d:\d\d\.", page)
+    assert re.search(r"outage on [A-Z][a-z.]+ \d+, \d{4}, \d\d:\d\d \(The provider", page)
 
 
 def test_resume_action_removes_pause(admin):
@@ -94,7 +95,7 @@ def test_list_names_workers_that_have_not_acknowledged(admin):
         Worker.objects.create(name=name, hostname="h", process_id=1, queues="*", concurrency=1, **columns)
 
     [names] = re.findall('<td class="field-unacknowledged_by">(.*?)</td>', text_of(admin.get(LIST)))
-    assert set(names.split(", ")) == {"old", "slow"}
+    assert set(without_tags(names).split(", ")) == {"old", "slow"}
 
 
 def test_the_page_of_a_pause_has_its_operator_and_both_times(admin):
@@ -177,3 +178,36 @@ def test_overview_has_no_button_if_a_subclass_removes_the_action(admin, monkeypa
     monkeypatch.setattr(PauseAdmin, "actions", ())
 
     assert state_on_overview(admin) == "paused"
+
+
+@pytest.mark.parametrize(
+    ("by", "note", "pattern"),
+    [
+        ("ada", "<i>down", r"by ada on [^(]*\d\d:\d\d \(&lt;i&gt;down\)\. The pause ends on [^(]*\d\d:\d\d\.$"),
+        ("ada", "", r"by ada on [^(]*\d\d:\d\d\. The pause ends on [^(]*\d\d:\d\d\.$"),
+        (paused_queues.BY_OUTAGE, "<i>down", r"by an outage on [^(]*\d\d:\d\d \(&lt;i&gt;down\)\.$"),
+        (paused_queues.BY_OUTAGE, "", r"by an outage on [^(]*\d\d:\d\d\.$"),
+    ],
+)
+def test_the_note_of_a_pause_is_in_parentheses(admin, by, note, pattern):
+    paused_queues.pause(connection, "default", "email", by, note, 7_200)
+    Pause.objects.filter(paused_by=paused_queues.BY_OUTAGE).update(probe_at=NOON)
+
+    [notice] = re.findall('<p class="pgqueue-paused">(.*?)</p>', text_of(admin.get(JOBS)), re.S)
+
+    assert re.search(pattern, without_tags(notice))
+
+
+def test_the_columns_of_a_subclass_are_labeled_and_keep_their_options(admin, monkeypatch):
+    by = display(description="author", ordering="paused_by", empty_value="nobody")(lambda self, pause: None)
+    monkeypatch.setattr(PauseAdmin, "by", by)
+    monkeypatch.setattr(PauseAdmin, "end", display(description="timed", boolean=True)(lambda self, pause: False))
+    monkeypatch.setattr(PauseAdmin, "sortable_by", ("by", "note"))
+    pause(admin, note="<i>")
+    pause(admin, queue_name="slow", note="")
+
+    page = text_of(admin.get(LIST))
+
+    assert re.findall(r'class="sortable column-(\w+)', page) == ["by", "note"]
+    assert re.findall(r'data-label="(?:Author|Note)">(.*?)<', page) == ["nobody", "&lt;i&gt;", "nobody", "-"]
+    assert 'data-label="Timed"><img' in page
