@@ -14,6 +14,7 @@ from django.utils import timezone
 from django_pgqueue.models import Effect, Job, Pause, Schedule, Worker
 from tests.admin.conftest import MAIN_PAGES
 from tests.chaos.server import free_port
+from tests.support import incident
 from tests.support.admin_pages import LIST, make_job, page_of
 from tests.support.documents import ROOT
 from tests.support.helpers import wait_until
@@ -24,7 +25,7 @@ from tests.support.schedules import SchedulingWorker
 PACKAGES = ("django-unfold", "django-jazzmin==4.*", "django-grappelli==5.*", "djangocms-admin-style", "django-daisy")
 APP = "/admin/django_pgqueue/"
 WIDTH, PHONE_WIDTH = 1440, 390
-PHONE_PAGES = ("jobs", "failed-jobs", "confirm", "workers")
+PHONE_PAGES = ("jobs", "failed-jobs", "confirm", "workers", "pauses")
 TITLES = {"overview": "Overview", "confirm": "Requeue jobs", "dead-letters": "Dead letters", "tasks": "Tasks"}
 CLIPPED_BUTTONS = """
 [...document.querySelectorAll(".pgqueue-button")]
@@ -74,6 +75,20 @@ def test_bar_can_be_clicked_without_scrolling(page, shop):
 
         assert links.all_text_contents() == list(MAIN_PAGES), address
         assert links.evaluate_all(UNREACHABLE) == [], address
+
+
+@pytest.mark.parametrize("theme", THEMES)
+def test_problems_of_an_incident_fit_in_600_pixels(page, theme, screenshot):
+    incident.stage()
+    page.set_viewport_size({"width": 1280, "height": 1400})
+
+    page.goto(APP)
+
+    screenshot(page, f"{theme}-incident", 1400)
+    assert page.locator(".pgqueue-now").bounding_box()["height"] <= 600
+    assert page.evaluate(CLIPPED_BUTTONS) == []
+    page.locator("summary", has_text="export_orders").click()
+    assert page.locator(".pgqueue-now code:visible").count() == 1
 
 
 @pytest.mark.parametrize("theme", THEMES)
