@@ -28,7 +28,7 @@ WIDTH, PHONE_WIDTH = 1440, 390
 PHONE_PAGES = ("jobs", "failed-jobs", "confirm", "workers", "pauses")
 TITLES = {"overview": "Overview", "confirm": "Requeue jobs", "dead-letters": "Dead letters", "tasks": "Tasks"}
 CLIPPED_BUTTONS = """
-[...document.querySelectorAll(".pgqueue-button")]
+[...document.querySelectorAll(".pgqueue-button, .pgqueue-queues button")]
     .filter(button => button.scrollWidth > button.clientWidth).map(button => button.textContent)
 """
 HAS_BORDER = "field => parseFloat(getComputedStyle(field).borderTopWidth) > 0"
