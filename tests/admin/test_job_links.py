@@ -28,9 +28,9 @@ def outcome_links(page):
     return re.findall(r'href="([^"]*)">Record the outcome…', page)
 
 
-def held_job(key="charge"):
+def held_job():
     job = make_job("held", claimed_by=OWNER)
-    return job, Effect.objects.create(key=key, token="t", status="unknown", job_id=job.pk, held_jobs=[job.pk])
+    return job, Effect.objects.create(key="charge", token="t", status="unknown", job_id=job.pk, held_jobs=[job.pk])
 
 
 @pytest.mark.parametrize("permission", ["view_worker", "drain_worker"])
@@ -125,8 +125,8 @@ def test_the_page_loads_while_the_worker_table_is_locked(admin):
 
 def test_a_job_that_is_held_for_an_effect_has_a_button_for_its_outcome(make_staff):
     client = make_staff("view_job", "answer_effect")
-    held_job("another")
     job, effect = held_job()
+    Effect.objects.create(key="confirmed", token="t", status="happened")
 
     [url] = outcome_links(text_of(client.get(page_of(job))))
 

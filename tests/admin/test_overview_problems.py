@@ -4,20 +4,21 @@ import re
 from html import unescape
 
 import pytest
-from django.db import connection
+from django.db import OperationalError, connection
 from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
 
 from django_pgqueue.admin import JobAdmin
 from django_pgqueue.admin.overview import problems as overview_problems
 from django_pgqueue.db.controls import paused_queues, paused_tasks
-from django_pgqueue.db.monitoring import health
+from django_pgqueue.db.monitoring import backlog, health
 from django_pgqueue.models import Job, Worker
 from django_pgqueue.overrides import override_limit
 from tests.support import incident
 from tests.support.admin_pages import OVERVIEW, make_attempt, make_job, page_of, text_of, without_tags
 from tests.support.app import admin_tasks
 from tests.support.app.paused_tasks import rationed
+from tests.support.helpers import here
 from tests.support.incident import fail
 from tests.support.limits import ONE, member
 from tests.support.monitoring import make_worker, problems
@@ -165,6 +166,43 @@ def test_each_line_has_its_own_id_which_outlasts_changes(admin):
 
     after = ids()
     assert (len(before), len(after)) == (4, 6) and before < after
+
+
+def test_the_id_of_a_line_follows_its_http_status(viewer):
+    def statuses_by_id():
+        return re.findall(r'id="(pgqueue-problem-[^"]+)".*?OSError \((\d+)\)', section(viewer), re.S)
+
+    make_worker()
+    for fingerprint in ("f-500", "f-503"):
+        fail("shop.a", fingerprint=fingerprint)
+    before = statuses_by_id()
+
+    fail("shop.a", fingerprint="f-503")
+
+    assert len(before) == 2 and statuses_by_id() == before[::-1]
+
+
+def raise_in_database(code):
+    return lambda *args: here(f"DO $$ BEGIN RAISE {code}; END $$")
+
+
+def test_a_detail_is_left_out_if_its_table_has_been_locked_since_the_problems_were_found(viewer, monkeypatch):
+    incident.stage()
+    monkeypatch.setattr(backlog, "read", raise_in_database("lock_not_available"))
+    monkeypatch.setattr(JobAdmin, "get_queryset", raise_in_database("lock_not_available"))
+
+    markup = section(viewer)
+
+    assert "export_orders 1x OSError" in summaries(markup)
+    assert "resize_image" in markup and " waiting<" not in markup
+
+
+def test_other_database_errors_are_not_hidden(viewer, monkeypatch):
+    incident.stage()
+    monkeypatch.setattr(backlog, "read", raise_in_database("out_of_memory"))
+
+    with pytest.raises(OperationalError, match="out_of_memory"):
+        viewer.get(OVERVIEW)
 
 
 @pytest.mark.parametrize(

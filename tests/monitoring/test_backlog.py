@@ -141,7 +141,13 @@ def test_each_pause_counts_the_jobs_of_its_task_under_any_name(viewer):
 
 
 @pytest.mark.parametrize(
-    ("columns", "shown"), [({}, "4+"), ({"available_at": NOON}, "5+"), ({"status": "running"}, "1")]
+    ("columns", "shown"),
+    [
+        ({}, "4+"),
+        ({"available_at": NOON}, "5+"),
+        ({"available_at": NOON, "status": "blocked", "lane": ORDER.name}, "5+"),
+        ({"status": "running"}, "1"),
+    ],
 )
 def test_the_backlog_of_a_paused_task_is_capped(viewer, monkeypatch, columns, shown):
     monkeypatch.setattr(backlog, "SAMPLED_JOBS", 4)

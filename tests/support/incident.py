@@ -46,8 +46,9 @@ def fail(task_path, job=None, **attempt):
 
 def postponed_columns(seconds=600):
     """The columns of a job that a worker has postponed until *seconds* from now."""
-    now = timezone.now()
-    return {"claimed_at": now, "available_at": now + timedelta(seconds=seconds + paused_tasks.MARK_SECONDS)}
+    due = timezone.now() + timedelta(seconds=seconds)
+    delay = timedelta(seconds=paused_tasks.POSTPONE_SECONDS + paused_tasks.MARK_SECONDS)
+    return {"claimed_at": due - delay, "available_at": due}
 
 
 def postpone(task_path, count=1, **columns):
