@@ -14,7 +14,7 @@ from django.utils import timezone
 from django_pgqueue.admin.job_pages import task_stats
 from django_pgqueue.core.counters import OTHERS, TaskCounters
 from django_pgqueue.models import Figures
-from tests.support.admin_pages import LIST, make_job, shown_ids, task_rows, text_of
+from tests.support.admin_pages import LIST, make_job, shown_ids, task_rows, text_of, without_tags
 from tests.support.helpers import second_connection, sql
 from tests.support.monitoring import append, fail
 
@@ -54,6 +54,14 @@ def test_a_row_has_counts_rates_and_percentiles(viewer):
         "Total run": "2 min",
         "Trend": "First half of the period: 0 attempts, 0 unsuccessful. Second half: 20 attempts, 3 unsuccessful.",
     }
+
+
+def test_each_p95_is_in_the_column_of_its_median(viewer):
+    record("shop.tasks.export", [2.98] * 18 + [55, 58], [0.02] * 18 + [0.5, 0.5])
+
+    cells = map(without_tags, re.findall(r"<td.*?</td>", text_of(viewer.get(TASKS)), re.S))
+
+    assert [re.findall(r"\d+ m?s", cell) for cell in cells if "p95" in cell] == [["20 ms", "500 ms"], ["3 s", "60 s"]]
 
 
 def test_shown_percentiles_are_within_a_quarter_of_the_exact_ones(viewer):

@@ -35,6 +35,16 @@ def column(response, name):
     return [without_tags(cell) for cell in re.findall(f'class="field-{name}">(.*?)</t[dh]>', text_of(response))]
 
 
+def test_each_time_is_in_its_own_column(admin):
+    now = timezone.now()
+    make_worker("a", started_at=now - timedelta(hours=3, seconds=1), seen_at=now - timedelta(minutes=5, seconds=1))
+
+    page = admin.get(WORKERS)
+
+    assert "3 h ago" in column(page, "started")[0]
+    assert "5 min ago" in column(page, "seen")[0]
+
+
 def test_the_list_shows_each_state(admin):
     now = timezone.now()
     make_worker("a")
