@@ -437,38 +437,14 @@ def task(
     :param max_delay: With ``"debounce"``, the longest duration from the first call until the job is due. Default: none.
     :raises InvalidTask: If an option is invalid.
     """
+    options = dict(locals())  # Only the parameters, as long as this is the first statement.
+    del options["function"]
     if isinstance(takes_context, str):
         message = f"takes_context={takes_context!r} is a string, which counts as {bool(takes_context)}."
         warnings.warn(message, RuntimeWarning, stacklevel=3)
 
     def decorate(func: Callable[..., Any]) -> Task:
-        return Task(
-            func=func,
-            priority=priority,
-            queue_name=queue_name,
-            backend=backend,
-            run_after=None,
-            takes_context=takes_context,
-            max_attempts=max_attempts,
-            backoff=backoff,
-            cancel_on=cancel_on,  # type: ignore[arg-type]  # __post_init__() converts classes, durations and keys
-            fail_on=fail_on,  # type: ignore[arg-type]
-            timeout=timeout,  # type: ignore[arg-type]
-            expires=expires,  # type: ignore[arg-type]
-            atomic=atomic,
-            release_connections=release_connections,
-            share_threads=share_threads,
-            job_key=job_key,  # type: ignore[arg-type]
-            order_key=order_key,  # type: ignore[arg-type]
-            limit_key=limit_key,  # type: ignore[arg-type]
-            max_running=max_running,
-            rate_limit=rate_limit,
-            on_failure=on_failure,
-            if_exists=if_exists,
-            delay=delay,
-            max_delay=max_delay,
-            keeps_types=True,
-        )
+        return Task(func=func, run_after=None, keeps_types=True, **options)  # It converts durations and keys.
 
     return decorate if function is None else decorate(function)
 
