@@ -2,11 +2,13 @@
 
 import ast
 import re
+from functools import cache
 from graphlib import TopologicalSorter
 from pathlib import Path
 
 import pytest
 
+from tests.support.documents import ROOT
 from tests.support.imports import LAYERS, MODULES, PACKAGE, imports, inside
 
 # The same for the worker. `entry` and `early_fork` only start a child, and the other modules beside them are shared.
@@ -128,6 +130,57 @@ def test_only_one_module_reads_the_frames_of_other_threads():
     reading = {name for name, path in MODULES.items() if "_current_frames" in path.read_text()}
 
     assert reading == {f"{PACKAGE}.worker.slots.frames"}
+
+
+# The names that reveal each kind of inspection, and the modules that may use them.
+INSPECTIONS = {
+    "bytecode or code objects": (
+        r"dis|__code__|(f|gi|cr|ag)_code|co_[a-z]+",
+        """
+        contrib/celery/parameters contrib/celery/reporting registry
+        core/decorators core/errors core/hints core/locations core/masking
+        worker/slots/blocked_loop worker/slots/interruption worker/slots/leftover_loop
+        worker/slots/stopping/foreign_calls worker/slots/stopping/main_thread worker/slots/stopping/nested_loop
+        worker/slots/stopping/programs worker/slots/stopping/with_locks
+        """,
+    ),
+    "closures": (r"__closure__|cell_contents|getclosurevars", "core/decorators core/masking core/task_options"),
+    "frames": (
+        r"_getframe|currentframe|_current_frames|f_(back|globals|lasti|lineno|locals)|(tb|cr|gi|ag)_frame"
+        r"|walk_(stack|tb)|extract_stack|getouterframes",
+        """
+        contrib/celery/reporting core/errors core/hints core/locations registry
+        execution/connections/leftover_generators execution/foreground execution/query_cancel
+        worker/slots/frames worker/slots/interruption worker/slots/leftover_loop worker/slots/stacks
+        worker/slots/stopping/foreign_calls worker/slots/stopping/main_thread
+        worker/slots/stopping/programs worker/slots/stopping/with_locks
+        """,
+    ),
+    "ctypes": (r"ctypes", "execution/query_cancel worker/slots/interruption worker/system"),
+}
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("kind", INSPECTIONS)
+def test_only_the_listed_modules_inspect_other_code(kind):
+    pattern, allowed = re.compile(INSPECTIONS[kind][0]), set(INSPECTIONS[kind][1].split())
+
+    found = {
+        path.relative_to(ROOT / PACKAGE).with_suffix("").as_posix()
+        for path in (ROOT / PACKAGE).rglob("*.py")
+        if any(map(pattern.fullmatch, words_of(path)))
+    }
+
+    assert not found - allowed, f"No other module may use {kind}. See 'Inspecting code' in docs/internals/stopping.md."
+    assert not allowed - found, "Remove these from the list."
+
+
+@cache
+def words_of(path):
+    """Return the names, attributes, imports and strings of a module. A string may be for ``getattr()``."""
+    nodes = ast.walk(ast.parse(path.read_text()))
+    values = (getattr(node, field, None) for node in nodes for field in ("id", "attr", "name", "module", "value"))
+    return {value for value in values if isinstance(value, str)}
 
 
 def test_json_for_the_database_is_written_in_one_way():
