@@ -315,6 +315,7 @@ KEY_HELD_ONE = _(
     "Job %(id)d was skipped because an unfinished job has the same key, “%(job_key)s”. Wait for that job to finish "
     "or cancel it, then try again."
 )
+DOUBT_REMEDY = _("To correct it, edit the job again and choose “Add or remove arguments”.")
 NEW_KEY_HELD = _("Job %(id)d was not changed because an unfinished job has the key of these arguments.")
 KEY_HELD = ngettext_lazy(
     "%(count)d job was skipped because an unfinished or just requeued job has the same key.",

@@ -4,7 +4,6 @@ Look through the decorators between ``@task`` and its function.
 A few are known to pass their arguments on. Any other may add or remove some, so the signature below it is only a hint.
 """
 
-import dis
 from collections.abc import Callable, Iterator
 from types import FunctionType
 from typing import Any
@@ -35,22 +34,6 @@ def hiding_decorator(function: Callable[..., Any]) -> str | None:
     called = called_function(function)
     *_, innermost = wrapped_functions(function)
     return None if called is innermost else _decorator_name(_receiver_of(called) or called)
-
-
-def may_take_keyword(function: Callable[..., Any], name: str) -> bool:
-    """Return whether a decorator of *function* mentions *name*, as in ``kwargs.pop("force")``."""
-    *wrappers, _innermost = wrapped_functions(function)
-    return any(type(wrapper) is FunctionType and name in wrapper.__code__.co_consts for wrapper in wrappers)
-
-
-def may_add_positional(function: Callable[..., Any]) -> bool:
-    """Return whether a decorator of *function* extends a list, as in ``function(client, *args)``, or is a proxy."""
-    *wrappers, innermost = map(called_function, wrapped_functions(function))
-    return any(
-        type(wrapper) is not FunctionType or any(each.opname == "LIST_EXTEND" for each in dis.get_instructions(wrapper))
-        for wrapper in wrappers
-        if wrapper is not innermost
-    )
 
 
 def _marks_sensitive_variables(wrapper: Any) -> bool:

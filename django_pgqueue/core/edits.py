@@ -12,7 +12,6 @@ from zoneinfo import ZoneInfo
 from django_pgqueue.compat import Task
 
 from . import serialization
-from .decorators import may_add_positional, may_take_keyword
 from .keys import CallKey, Keys, current_group
 from .serialization import layer_signatures, signature_of
 from .task_options import options_of
@@ -52,11 +51,6 @@ class Edit:
                 args[names.index(name)] = value
             else:
                 kwargs[name] = value
-        if doubt := self._doubt(task, old, (args, kwargs)):
-            raise ValueError(
-                f"A decorator or task class may change the arguments of {task.func.__qualname__}(), and {doubt}. "
-                "For each job, replace both args and kwargs (--args and --kwargs). That call can't be checked."
-            )
         labels: list[str | int] = [*names, *range(len(names) + 1, max(len(args), len(old[0])) + 1)]
         before = dict(zip(labels, old[0], strict=False)) | old[1]
 
@@ -68,82 +62,31 @@ class Edit:
 
         return list(map(typed, labels, args)), {name: typed(name, value) for name, value in kwargs.items()}
 
-    def _doubt(self, task: Task, old: Call, new: Call) -> str | None:
-        """
-        Return why *new* may fail below a decorator that accepts any arguments, where the usual check sees nothing.
 
-        These are guesses, so an edit that replaces the whole call is trusted.
-        """
-        outer, *hidden = layer_signatures(task.func)
-        if not hidden or not _has_kind(outer, Parameter.VAR_KEYWORD) or (self.replaces_call and not self.changes):
-            return None
-        has_unnamed = len(new[0]) > len(positional_names(task))
-        for name in sorted(new[1].keys() - old[1].keys() - outer.parameters.keys()):
-            receiver = _receiving_signature(name, hidden)
-            if receiver is None:
-                if not may_take_keyword(task.func, name):
-                    return f"the function has no parameter {name!r}"
-            elif has_unnamed and name in _passed_by_position(task, receiver, old, len(new[0])):
-                return f"{name!r} may already be passed by position"
-        if _has_kind(outer, Parameter.VAR_POSITIONAL):
-            named = next((each for each in hidden if not _has_kind(each, Parameter.VAR_POSITIONAL)), outer)
-            if _fits(task, named, old) and not _fits(task, named, new):
-                return "the new call doesn't fit the function"
-        return None
+def doubt_about(task: Task, call: Call) -> str:
+    """
+    Return why *call* doesn't fit the function below the decorators of *task*, or "" if it does.
 
-
-def _has_kind(signature: Signature, kind: int) -> bool:
-    return any(each.kind == kind for each in signature.parameters.values())
-
-
-def _positional(task: Task, signature: Signature) -> list[Parameter]:
-    kinds = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
-    return [each for each in signature.parameters.values() if each.kind in kinds][bool(task.takes_context) :]
-
-
-def _receiving_signature(name: str, signatures: list[Signature]) -> Signature | None:
-    """Return the signature that gets the keyword *name* if each of *signatures* passes on its ``**kwargs``."""
-    for signature in signatures:
-        parameter = signature.parameters.get(name)
-        if parameter and parameter.kind in (Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY):
-            return signature
-        if not _has_kind(signature, Parameter.VAR_KEYWORD):
-            return None
-    return signatures[-1]
-
-
-def _passed_by_position(task: Task, receiver: Signature, old: Call, count: int) -> list[str]:
-    """Return the parameters of *receiver* that are probably filled if the task gets *count* positional arguments."""
-    positional = _positional(task, receiver)
-    if may_add_positional(task.func):
-        # A decorator supplies what the stored call lacks, possibly ahead of the other arguments.
-        lacking = {each.name for each in positional[len(old[0]) :] if each.default is Parameter.empty} - old[1].keys()
-        count += sum(not may_take_keyword(task.func, name) for name in lacking)
-    else:
-        count -= _kept_count(task, receiver)
-    return [each.name for each in positional[: max(count, 0)]]
-
-
-def _kept_count(task: Task, signature: Signature) -> int:
-    """Return how many positional arguments are named by a decorator but not by *signature*, such as a tenant."""
-    *wrappers, _innermost = layer_signatures(task.func)
-    return len({each.name for wrapper in wrappers for each in _positional(task, wrapper)} - signature.parameters.keys())
-
-
-def _fits(task: Task, signature: Signature, call: Call) -> bool:
-    """Return whether *call* fits *signature*. Unknown keywords are taken to be those of a decorator."""
-    context = [None] if task.takes_context else []
-    args = call[0] if may_add_positional(task.func) else call[0][_kept_count(task, signature) :]
+    That proves nothing, because a decorator may add or remove arguments.
+    """
+    # A wrapper that takes ``*args, **kwargs`` says less than the function that it calls.
+    signature = min(layer_signatures(task.func), key=_count_variadic)
     try:
-        signature.bind(*context, *args, **dict.fromkeys(call[1].keys() & signature.parameters.keys()))
-    except TypeError:
-        return False
-    return True
+        signature.bind(*[None] * bool(task.takes_context), *call[0], **call[1])
+    except TypeError as error:
+        return str(error)
+    return ""
+
+
+def _count_variadic(signature: Signature) -> int:
+    return sum(each.kind in (each.VAR_POSITIONAL, each.VAR_KEYWORD) for each in signature.parameters.values())
 
 
 def positional_names(task: Task) -> list[str]:
     """Return the names of the parameters of *task* that can be passed by position, without its context."""
-    return [each.name for each in _positional(task, signature_of(task.func))]
+    kinds = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
+    names = [each.name for each in signature_of(task.func).parameters.values() if each.kind in kinds]
+    return names[bool(task.takes_context) :]
 
 
 def _keep_types(old: Any, new: Any) -> Any:

@@ -44,6 +44,7 @@ def scheduled_call(
         {**kwargs, **tick},
         typed=options_of(task).keeps_types,
         max_bytes=limit,
+        checks_signature=not options_of(task).may_change_calls,
     )
     call.encode(task.func, limit)  # raises if they are too long
     metadata = options_of(task).metadata or {}

@@ -79,6 +79,11 @@ class TaskOptions:
     checks_updated_calls: ClassVar[bool] = True  # whether update_job() compares the arguments with the signature
 
     @property
+    def may_change_calls(self) -> bool:
+        """Whether a hook may change the arguments before the function gets them, so that no call is provably wrong."""
+        return False
+
+    @property
     def expires_seconds(self) -> float | None:
         """*expires*, if it is a duration."""
         return None if isinstance(self.expires, datetime) else self.expires

@@ -15,9 +15,11 @@ from itertools import chain, repeat
 from typing import Any, NamedTuple
 
 from django.db import models
+from django.utils.translation import gettext
 
 from django_pgqueue import registry
 from django_pgqueue.core.decorators import wrapped_functions
+from django_pgqueue.core.edit_warnings import DoubtfulCall
 from django_pgqueue.core.history import read_history
 from django_pgqueue.core.masking import MASK, Masker
 from django_pgqueue.core.serialization import read_signature, restore_call, restore_value
@@ -187,6 +189,16 @@ def calls_by_id(using: str | None, ids: Iterable[int], max_bytes: int | None = N
     """Return the calls of those of the jobs *ids* that exist."""
     jobs = Job.objects.using(using).filter(pk__in=list(ids)).only("task_path")
     return {job.pk: call_of(job) for job in with_json_text(jobs, max_bytes, CALL_COLUMNS)}
+
+
+def describe_doubt(doubtful: DoubtfulCall) -> str:
+    """Return the warning about an edit, with the new call masked."""
+    call = Call(doubtful.task_path, doubtful.args, doubtful.kwargs)
+    text = gettext(
+        "The new call of job %(id)s, %(call)s, may not fit its function: %(reason)s. Unless a decorator or hook "
+        "changes the arguments, the job will fail."
+    )
+    return text % {"id": doubtful.job_id, "call": call, "reason": doubtful.reason}
 
 
 def with_json_text(

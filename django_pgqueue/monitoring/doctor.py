@@ -23,6 +23,7 @@ from django_pgqueue.core.formatting import format_duration
 from django_pgqueue.core.outcomes import ErrorRecord
 from django_pgqueue.core.serialization import check_call
 from django_pgqueue.core.states import Status
+from django_pgqueue.core.task_options import options_of
 from django_pgqueue.core.text import manage_command
 from django_pgqueue.db import quotas
 from django_pgqueue.db.base import Connection, is_lock_conflict
@@ -107,22 +108,32 @@ def examine_tasks(alias: str) -> list[Problem]:
     with read_transaction(alias) as connection:
         calls, schedules = diagnostics.calls(connection), diagnostics.stored_schedules(connection)
     found = [_unimportable_tasks(name, error) for name, error in registry.import_errors().items()]
-    found += [_incompatible_jobs(call, reason) for call in calls if (reason := _incompatibility(call))]
-    found += [_incompatible_schedule(each, reason) for each in schedules if (reason := _incompatibility(each))]
+    found += filter(None, map(_incompatibility, (*calls, *schedules)))
     found += _unreadable_timings(schedules)
     if sum(call.jobs for call in calls) >= diagnostics.SCANNED_CALLS:
         found.append(incomplete_check(["calls that the current code cannot run"]))
     return found
 
 
-def _incompatibility(call: Call | StoredSchedule) -> str:
-    """Return why the current code cannot run *call*, or "" if it can."""
+def _incompatibility(call: Call | StoredSchedule) -> Problem | None:
+    """Return a problem if the current code cannot run *call*, or may be unable to."""
     try:
         task = registry.find(call.task_path)
+    except registry.UnknownTask as error:
+        return _incompatible(call, str(error))
+    try:
         check_call(task.func, task.takes_context, [None] * call.positional, dict.fromkeys(call.names))
-    except (registry.UnknownTask, TypeError) as error:
-        return str(error)
-    return ""
+    except TypeError as error:
+        if not options_of(task).may_change_calls:
+            return _incompatible(call, str(error))
+        subject = f"Job {call.job_id}" if isinstance(call, Call) else f"The schedule {quoted(call.name)}"
+        text = f"{subject} fails unless a hook of {call.task_path} changes its arguments: {error}"
+        return Problem("doubtful_call", Severity.INFO, text, "If none does, keep the task's old signature for now.")
+    return None
+
+
+def _incompatible(call: Call | StoredSchedule, reason: str) -> Problem:
+    return _incompatible_jobs(call, reason) if isinstance(call, Call) else _incompatible_schedule(call, reason)
 
 
 def _unimportable_tasks(app_name: str, error: BaseException) -> Problem:

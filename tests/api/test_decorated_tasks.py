@@ -1,13 +1,15 @@
-"""Keys, edits and ``doctor`` look through decorators that pass their arguments on. Only edits guess about others."""
+"""Keys, edits and ``doctor`` look through decorators that pass their arguments on. Below others, an edit only warns."""
 
 import pytest
 from django.core.management import call_command
+from django.utils import timezone
 
 from django_pgqueue import task
 from django_pgqueue.compat import InvalidTask
 from django_pgqueue.models import Job
 from django_pgqueue.monitoring.doctor import examine_tasks
 from django_pgqueue.testing import run_jobs
+from tests.support.admin_pages import LIST, messages_of
 from tests.support.app import decorated_tasks as tasks
 
 pytestmark = pytest.mark.django_db
@@ -72,23 +74,72 @@ def test_a_decorator_may_remove_arguments():
     assert returned() == ["acme", True, 124]
 
 
-@each_of(tasks.unknown, *ADDING)
-@pytest.mark.parametrize("edit", [{"changes": {"order_id": 124}}, {"kwargs": {"order_id": 124}}, {"changes": {"x": 1}}])
-def test_an_edit_that_may_break_the_call_is_refused(decorated, edit):
+@pytest.mark.parametrize(
+    ("edit", "reason"),
+    [
+        ({"changes": {"order_id": 124}}, "multiple values for argument 'order_id'"),
+        ({"changes": {"x": 1}}, "got an unexpected keyword argument 'x'"),
+        ({"args": []}, "missing a required argument: 'order_id'"),
+        ({"args": [1, 2], "kwargs": {}}, "too many positional arguments"),
+    ],
+)
+def test_an_edit_that_may_break_the_call_is_applied_with_a_warning(caplog, edit, reason):
+    job_id = tasks.unknown.enqueue(123).id
+
+    assert Job.objects.get().edit(**edit)
+
+    [record] = caplog.records
+    assert (record.levelname, record.args) == ("WARNING", (int(job_id), tasks.unknown.module_path, reason))
+    assert "pass the complete args and kwargs" in record.getMessage()
+    Job.objects.get().edit(args=[125], kwargs={})
+    assert (returned(), caplog.text.count("WARNING")) == ([125, ""], 1)
+
+
+@each_of(tasks.atomic, tasks.stacked, tasks.awaited, tasks.consumed)
+def test_an_edit_that_is_certain_to_break_the_call_is_refused(decorated):
     decorated.enqueue(123)
 
-    with pytest.raises(ValueError, match=r"decorator.*--args and --kwargs"):
-        Job.objects.get().edit(**edit)
+    with pytest.raises(ValueError, match="unexpected keyword argument 'x'"):
+        Job.objects.get().edit({"x": 1})
 
-    assert 123 in returned()
+    assert returned() == 123
 
 
-@pytest.mark.parametrize("edit", [{"args": []}, {"args": [1, 2]}])
-def test_a_call_that_fits_the_hidden_signature_must_still_fit(edit):
-    tasks.unknown.enqueue(123)
+def test_many_jobs_get_one_warning_for_each_task(caplog):
+    for decorated in (tasks.unknown, tasks.optional):
+        decorated.enqueue_many([[1], [2], [3]])
 
-    with pytest.raises(ValueError, match="decorator"):
-        Job.objects.get().edit(**edit)
+    assert Job.objects.all().edit({"x": 1}).changed == 6
+
+    assert [record.args[1] for record in caplog.records] == [tasks.unknown.module_path, tasks.optional.module_path]
+
+
+@pytest.mark.parametrize("flags", [[], ["--dry-run"]], ids=str)
+@pytest.mark.parametrize(("subcommand", "status"), [("edit-waiting", "pending"), ("edit", "failed")])
+def test_the_command_shows_the_new_call_and_the_remedy(capsys, caplog, subcommand, status, flags):
+    job_id = tasks.unknown.enqueue(123).id
+    Job.objects.update(status=status, finished_at=timezone.now() if status == "failed" else None)
+
+    call_command("pgqueue", subcommand, job_id, "--set", "password=correct horse", *flags)
+
+    warning = capsys.readouterr().err
+    assert f"job {job_id}, unknown(order_id=123, password=********), may not fit its function: got an" in warning
+    assert "give the complete --args and --kwargs" in warning
+    assert not caplog.records
+
+
+@pytest.mark.usefixtures("in_english")
+def test_the_admin_shows_the_new_call_and_the_remedy(admin):
+    job_id = tasks.unknown.enqueue(123).id
+    form = {"args": '[1, "<b>"]', "kwargs": '{"password": "correct horse"}'}
+
+    page = admin.post(f"{LIST}{job_id}/edit/?raw=1", form, follow=True)
+
+    [_, (level, warning)] = messages_of(page)
+    assert level == "warning"
+    assert "unknown(order_id=1, '<b>', password=********), may not fit its function: too many" in warning
+    assert "Add or remove arguments" in warning
+    assert "<b>" not in page.content.decode()
 
 
 @each_of(tasks.unknown, *ADDING)
@@ -129,11 +180,14 @@ def test_a_parameter_that_a_deploy_has_added_can_be_set(decorated, args, replace
     assert "1 EUR" in returned()
 
 
-def test_an_argument_after_that_of_a_decorator_is_not_passed_twice():
-    tasks.without_tenant.enqueue("acme", 1)
+@each_of(*ADDING)
+def test_the_decorator_may_supply_what_the_warning_misses(decorated, caplog):
+    decorated.enqueue(123)
 
-    with pytest.raises(ValueError, match="may already be passed by position"):
-        Job.objects.get().edit(changes={"order_id": 2})
+    Job.objects.get().edit(args=[124])
+
+    assert returned() == ["client", 124]
+    assert "missing a required argument: 'order_id'" in caplog.text
 
 
 def test_a_keyword_can_be_added_and_keeps_its_type_beside_unnamed_arguments():

@@ -9,7 +9,9 @@ from celery.signals import task_prerun
 from django.db import transaction
 from django.views.decorators.debug import sensitive_variables
 
+from django_pgqueue import registry
 from django_pgqueue.contrib.celery.parameters import copy_parameters
+from django_pgqueue.core.scheduled_calls import scheduled_call
 from django_pgqueue.models import Job
 from django_pgqueue.monitoring.doctor import examine_tasks
 from tests.support.app.decorated_tasks import logged
@@ -138,15 +140,63 @@ def test_an_argument_of_an_atomic_task_is_edited_by_name(define, function):
     [(logged(ship), {}), (logged(bound_ship), {"bind": True}), (ship, {"base": Traced}), (ship, {"typing": False})],
     ids=["decorator", "bound", "base class", "no typing"],
 )
-def test_an_unchecked_call_is_edited_by_position(define, function, options):
+def test_an_unchecked_call_is_edited_by_position(define, caplog, function, options):
     define(function, **options).delay(123)
 
     for name in ("order_id", "misspelled"):
-        with pytest.raises(ValueError, match="--args"):
-            Job.objects.get().edit({name: 124})
-    Job.objects.get().edit(args=[125])
+        Job.objects.get().edit(kwargs={name: 124})
+    Job.objects.get().edit(args=[125], kwargs={})
 
     assert returned() == 125
+    assert caplog.text.count("may not fit its function") == 2
+
+
+@pytest.fixture(params=["task_prerun", "before_start"])
+def hook(request):
+    """Return the options of a task whose calls lose the keyword "tenant"."""
+
+    def remove(kwargs, **others):
+        kwargs.pop("tenant", None)
+
+    if request.param == "before_start":
+        yield {"before_start": lambda self, task_id, args, kwargs: remove(kwargs)}
+    else:
+        task_prerun.connect(remove)
+        yield {}
+        task_prerun.disconnect(remove)
+
+
+@pytest.mark.parametrize("function", [ship, transaction.atomic(ship)], ids=["plain", "atomic"])
+def test_no_call_that_a_hook_may_change_is_rejected(define, hook, function):
+    shipping = define(function, **hook)
+    shipping.delay(order_id=123)
+
+    assert Job.objects.get().edit({"tenant": "acme"})
+    assert {problem.severity for problem in examine_tasks("default")} <= {"info"}
+    assert scheduled_call(registry.find("celery:decorated"), [1], {"tenant": "acme"}, None)
+    assert returned() == 123
+
+
+def test_doctor_mentions_a_call_that_only_a_hook_can_save(define, hook):
+    define(ship, **hook).delay(123)
+    Job.objects.update(args=[1, 2])
+
+    [problem] = examine_tasks("default")
+
+    assert (problem.kind, problem.severity) == ("doubtful_call", "info")
+    assert "fails unless a hook of celery:decorated changes its arguments" in problem.text
+
+
+@pytest.mark.parametrize("function", [ship, transaction.atomic(ship)], ids=["plain", "atomic"])
+def test_without_a_hook_a_wrong_call_is_rejected(define, monkeypatch, function):
+    monkeypatch.setattr(task_prerun, "receivers", [])  # The test project has one.
+    define(function).delay(123)
+
+    with pytest.raises(ValueError, match="unexpected keyword argument"):
+        Job.objects.get().edit({"tenant": "acme"})
+    Job.objects.update(args=[1, 2])
+
+    assert [(each.kind, each.severity) for each in examine_tasks("default")] == [("unfit_job", "error")]
 
 
 def test_before_start_may_remove_an_argument_of_an_atomic_task(define):

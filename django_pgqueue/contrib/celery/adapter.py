@@ -6,11 +6,13 @@ from dataclasses import dataclass
 from typing import Any
 
 import celery
+from celery.signals import task_prerun
 from celery.utils.time import rate
 
 from django_pgqueue import Task
 
-from .conf import Options
+from .conf import Options, get_app
+from .receivers import foreign_receivers
 
 PREFIX = "celery:"
 MAX_DELIVERIES = 5  # of one message whose worker is lost: before its task starts, or at any time with acks_late
@@ -28,6 +30,13 @@ class CeleryTask(Task):
     @property
     def module_path(self) -> str:
         return PREFIX + self.celery_name
+
+    @property
+    def may_change_calls(self) -> bool:
+        """Celery passes the arguments themselves to ``before_start()`` and to the receivers of ``task_prerun``."""
+        celery_task = get_app().tasks.get(self.celery_name)
+        has_hook = celery_task is not None and type(celery_task).before_start is not celery.Task.before_start
+        return has_hook or bool(foreign_receivers(task_prerun))
 
 
 def adapt(

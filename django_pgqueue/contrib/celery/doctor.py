@@ -1,7 +1,6 @@
 """For ``pgqueue doctor``: list the project's Celery settings and tasks that behave differently on this queue."""
 
 import inspect
-import weakref
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
@@ -33,8 +32,8 @@ from .conf import (
     loaded_app,
     with_worker_command,
 )
-from .lifecycle import is_foreign
 from .models import Revocation
+from .receivers import foreign_receivers, is_foreign
 from .results import PROGRESS_HINT, database_of
 from .transactions import choice_of
 
@@ -291,8 +290,8 @@ def _uses(task: Task, *names: str) -> bool:
 
 def _signals(options: Options) -> Iterator[CheckMessage]:
     for name in (*STARTUP_SIGNALS, *UNSENT_SIGNALS):
-        receivers = [receiver for _, reference in getattr(signals, name).receivers if (receiver := _live(reference))]
-        modules = {getattr(each, "__module__", None) or repr(each) for each in receivers if is_foreign(each)}
+        receivers = foreign_receivers(getattr(signals, name))
+        modules = {getattr(each, "__module__", None) or repr(each) for each in receivers}
         if not modules or name in options.worker_signals or (name == "beat_init" and not options.schedules):
             continue
         hint = f"To initialize a worker process, use worker_process_init. {with_worker_command(PROBE_HINT)}"
@@ -309,10 +308,6 @@ def _commands() -> Iterator[CheckMessage]:
             hint="Don't use the features that send them, or keep Celery's own worker.",
             id=f"{PREFIX}.W012",
         )
-
-
-def _live(reference: Any) -> Any:
-    return reference() if isinstance(reference, weakref.ReferenceType) else reference
 
 
 def _bootsteps(app: Celery) -> Iterator[CheckMessage]:

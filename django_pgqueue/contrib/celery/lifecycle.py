@@ -19,6 +19,7 @@ from django_pgqueue.signals import worker_process_started
 from . import jobs, reporting
 from .adapter import PREFIX
 from .conf import STARTUP_SIGNALS, get_options, ignored_broker_setting, is_broker, loaded_app
+from .receivers import is_foreign
 
 logger = logging.getLogger("django_pgqueue")
 
@@ -92,10 +93,6 @@ def _send_startup_signals(app: Celery, concurrency: int) -> None:
                 receiver(signal=signal, **arguments[name])
             except Exception:
                 logger.exception("The receiver %r of Celery's signal %s failed.", receiver, name)
-
-
-def is_foreign(receiver: Any) -> bool:
-    return not str(getattr(receiver, "__module__", "")).startswith(("celery.", "django_pgqueue."))
 
 
 def _create_bootsteps(app: Celery) -> None:

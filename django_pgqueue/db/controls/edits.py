@@ -2,12 +2,13 @@
 
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import ClassVar, NamedTuple
 
 from django_pgqueue import registry
-from django_pgqueue.core import serialization
-from django_pgqueue.core.edits import Call, Edit, edited_keys
+from django_pgqueue.core import edit_warnings, serialization
+from django_pgqueue.core.edit_warnings import DoubtfulCall
+from django_pgqueue.core.edits import Call, Edit, doubt_about, edited_keys
 from django_pgqueue.core.jsonb import dump_jsonb
 from django_pgqueue.core.keys import REPLACING, Group, Keys
 from django_pgqueue.core.states import WAITING, Status
@@ -81,6 +82,7 @@ class Editor:
     edit: Edit
     max_bytes: Mapping[str, int]
     keep_time: bool = False
+    _doubted_tasks: set[str] = field(default_factory=set, init=False)  # One warning for each task is enough.
     from_statuses: ClassVar[tuple[Status, ...]] = actions.REQUEUE.from_statuses
 
     @property
@@ -104,8 +106,13 @@ class Editor:
         old = self._old_call(job)
         new = self.edit.apply(task, old or ([], {}))
         max_bytes = self.max_bytes.get(job.backend, serialization.MAX_JSON_BYTES)
-        typed = options_of(task).keeps_types
-        call = serialization.normalize_call(task.func, task.takes_context, *new, typed=typed, max_bytes=max_bytes)
+        typed, is_checked = options_of(task).keeps_types, not options_of(task).may_change_calls
+        call = serialization.normalize_call(
+            task.func, task.takes_context, *new, typed=typed, max_bytes=max_bytes, checks_signature=is_checked
+        )
+        if job.task_path not in self._doubted_tasks and (reason := doubt_about(task, new)):
+            self._doubted_tasks.add(job.task_path)
+            edit_warnings.warn(DoubtfulCall(job.id, job.task_path, call.args, call.kwargs, reason))
         args, kwargs, arg_types = call.encode(task.func, max_bytes)
         keys = edited_keys(task, job.keys, old, call.restored())
         if_exists = job.if_exists if job.keys.job_key else options_of(task).if_exists
