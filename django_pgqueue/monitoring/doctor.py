@@ -108,7 +108,7 @@ def examine_tasks(alias: str) -> list[Problem]:
     with read_transaction(alias) as connection:
         calls, schedules = diagnostics.calls(connection), diagnostics.stored_schedules(connection)
     found = [_unimportable_tasks(name, error) for name, error in registry.import_errors().items()]
-    found += filter(None, map(_incompatibility, (*calls, *schedules)))
+    found += filter(None, [*map(_incompatibility, calls), *map(_incompatibility, schedules)])
     found += _unreadable_timings(schedules)
     if sum(call.jobs for call in calls) >= diagnostics.SCANNED_CALLS:
         found.append(incomplete_check(["calls that the current code cannot run"]))

@@ -41,8 +41,8 @@ def test_each_time_is_in_its_own_column(admin):
 
     page = admin.get(WORKERS)
 
-    assert "3 h ago" in column(page, "started")[0]
-    assert "5 min ago" in column(page, "seen")[0]
+    assert column(page, "started") == ["3 hours ago"]
+    assert column(page, "seen") == ["5 minutes ago"]
 
 
 def test_the_list_shows_each_state(admin):
