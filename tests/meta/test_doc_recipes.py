@@ -61,6 +61,14 @@ def urlopen(request, timeout):
     file.write(request.data + b"\\n")
     return file
 """
+OWN_HANDLER = """
+LOGGING = {
+    "version": 1,
+    "disable_existing_loggers": False,
+    "handlers": {"console": {"class": "logging.StreamHandler"}},
+    "loggers": {"django_pgqueue": {"handlers": ["console"]}},
+}
+"""
 DIGEST = """
 from shop import tasks
 tasks.mail_admins = print
@@ -138,6 +146,29 @@ def test_slack_and_the_digest_report_each_task_that_has_dead_letters(project, tm
     failed = ["crash", "invoice", "native", "refund", "rejected", "slow"]
     assert task_names((tmp_path / "posts").read_text()) == failed
     assert sorted(re.findall(r"\d of \S*shop\.tasks\.(\w+)", shell(project, DIGEST))) == failed
+
+
+@pytest.mark.parametrize(
+    "logging",
+    [
+        recipe("operations/alerts.md", "CRITICAL"),
+        recipe("howto/logging.md", "JobFilter"),
+        "LOGGING = {'version': 1, 'disable_existing_loggers': False, 'root': {'level': 'WARNING'}}",
+        OWN_HANDLER,
+    ],
+    ids=["no root logger", "root handler", "root logger without a handler", "handler for the worker"],
+)
+def test_the_log_still_names_each_dead_letter_once_beside_slack(project, tmp_path, logging):
+    page = "operations/alerts.md"
+    append(tmp_path / "settings.py", logging, recipe(page, "SLACK_WEBHOOK"))
+    append(tmp_path / "shop/slack.py", recipe(page, "class SlackHandler"), WEBHOOK)
+    shell(project, "native.enqueue_many([[], []]); invoice.delay(); invoice.delay()")
+
+    output = manage(project, "runworker", "--burst", "--concurrency", "1")
+
+    assert len(re.findall(r"shop\.tasks\.native.*failed permanently", output)) == 2
+    assert len(re.findall(r"shop\.tasks\.invoice.*raised unexpected", output)) == 2
+    assert task_names((tmp_path / "posts").read_text()) == ["invoice", "native"]
 
 
 def test_the_replacements_for_celerys_commands(project):
