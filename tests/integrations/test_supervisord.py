@@ -12,6 +12,7 @@ from django_pgqueue.models import Job
 from tests.support.documents import DOCS, ROOT, blocks
 from tests.support.helpers import new_job, wait_until
 from tests.support.packages import programs_with
+from tests.support.pooler import pooler_of_test_server
 from tests.support.projects import Project, server_environment
 from tests.support.workers import is_alive
 
@@ -43,18 +44,19 @@ DEFAULT_STOPWAITSECS = 10
 
 @pytest.fixture
 def supervisord(tmp_path):
-    """Return a context manager that runs supervisord with a section, and stops it gracefully at the end."""
+    """Return a context manager that runs supervisord with a section and environment variables, and then stops it."""
     (tmp_path / "shop").mkdir()
     for name, text in FILES.items():
         (tmp_path / name).write_text(text)
     environment = {"DATABASE_NAME": connection.settings_dict["NAME"], "DJANGO_SETTINGS_MODULE": "settings"}
-    project = Project(tmp_path, {**server_environment(), **environment, "PYTHONPATH": str(ROOT)})
+    environment |= {**server_environment(), "PYTHONPATH": str(ROOT)}
     executable = programs_with("supervisor==4.*") / "supervisord"
 
-    def running(section):
+    def running(section, **variables):
         section = section.replace("/srv/mysite/.venv/bin/python", sys.executable).replace("/srv/mysite", str(tmp_path))
-        section = section.replace("user=mysite", f"user={getpass.getuser()}")
+        section = section.replace("user=mysite", f"user={getpass.getuser()}").replace("/home/mysite", str(tmp_path))
         (tmp_path / "supervisord.conf").write_text(f"[supervisord]\nchildlogdir={tmp_path}\n{section}")
+        project = Project(tmp_path, environment | variables)
         return project.running(str(executable), "--nodaemon", "--configuration", "supervisord.conf")
 
     return running
@@ -102,3 +104,16 @@ def test_a_worker_that_exits_is_restarted(supervisord, tmp_path):
         second, *_ = start_job(tmp_path, 0)
 
     assert second != first
+
+
+@pytest.mark.pgbouncer
+def test_the_worker_connects_with_tls_although_it_cannot_read_supervisords_home(supervisord, tmp_path):
+    # Unlike a lack of permission, a link to itself also keeps root from reading the directory.
+    (home := tmp_path / "root").symlink_to(home)
+
+    with pooler_of_test_server("session", is_secure=True) as pooler:
+        server = {f"PG{name.upper()}": value for name, value in pooler.conninfo.items()}
+        with supervisord(SECTION, HOME=str(home), PGSSLMODE="require", **server):
+            start_job(tmp_path, 0)
+
+    assert Job.objects.get().status == "done"
