@@ -54,11 +54,11 @@ class Project:
         return process.stdout
 
     @contextmanager
-    def running(self, *command: str) -> Iterator[None]:
+    def running(self, *command: str) -> Iterator[subprocess.Popen]:
         """Run *command* in the background until the block exits."""
         with subprocess.Popen(command, cwd=self.directory, env=self._environment, stdin=subprocess.DEVNULL) as process:
             try:
-                yield
+                yield process
             finally:
                 process.terminate()
 
