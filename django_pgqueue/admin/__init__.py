@@ -29,6 +29,8 @@ def register_all(site: admin.AdminSite, *, base: type[admin.ModelAdmin] = admin.
     Register all of the app's pages on *site*, with admin classes that also derive from *base*, such as a theme's.
 
     If a model is already registered on *site*, its admin class is used instead of ours, so a project's changes stay.
+
+    The pages show and run every tenant's jobs. Don't register them on a site where customers are superusers.
     """
     if not (isinstance(base, type) and issubclass(base, admin.ModelAdmin)):
         # A plain mixin would follow ModelAdmin in the method resolution order, and have no effect.
