@@ -66,8 +66,8 @@ def test_snippets_have_no_placeholders():
     assert {path.name: found for path in pages if (found := list(placeholders(path)))} == {}
 
 
-def test_only_the_page_on_upgrading_installs_from_a_git_url():
-    assert [path.name for path in DOCUMENTS if "git+https://" in path.read_text()] == ["upgrading.md"]
+def test_only_the_readme_and_the_page_on_upgrading_install_from_a_git_url():
+    assert [path.name for path in DOCUMENTS if "git+https://" in path.read_text()] == ["README.md", "upgrading.md"]
 
 
 @pytest.mark.parametrize(
