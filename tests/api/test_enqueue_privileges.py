@@ -82,7 +82,7 @@ def test_an_enqueue_before_migrate_names_the_remedy(kind):
 
 @pytest.mark.parametrize("has_rows", [False, True], ids=["new database without our tables", "database in use"])
 def test_recipe_for_migrations_enqueues_only_if_there_are_rows(has_rows):
-    [recipe] = [block.text for block in blocks(DOCS / "howto/enqueue.md") if "schema_editor" in block.text]
+    [recipe] = [block.text for block in blocks(DOCS / "howto/startup.md") if "schema_editor" in block.text]
     recipe = recipe.replace("shop.tasks import", f"{nothing.func.__module__} import nothing as")
     exec(recipe.replace('"shop", "Order"', repr(Mark._meta.label)), names := {})
     if has_rows:

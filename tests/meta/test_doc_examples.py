@@ -112,6 +112,22 @@ class TestEnqueuing:
         assert read.text.endswith(f"# {capsys.readouterr().out}")
         assert names["amount"] == Decimal(12)
 
+    def test_the_errors_of_a_failed_job_are_printed(self, shop, capsys):
+        result = shop.tasks.add_tax.using(max_attempts=1).enqueue("no number")
+        run_jobs()
+
+        run_snippet(snippets(self.document)[5], {"add_tax": shop.tasks.add_tax, "job_id": result.id})
+
+        assert "TypeError" in capsys.readouterr().out
+
+    def test_a_cancelled_job_never_starts(self, shop):
+        names = {"send_receipt": shop.tasks.send_receipt, "order": shop.models.Order.objects.create()}
+
+        run_snippet(snippets(self.document)[7], names)
+
+        assert advance_time("2h") == []
+        assert (Job.objects.get().status, names["reminder"].cancel()) == ("cancelled", False)
+
 
 class TestQueues:
     document = "howto/queues.md"
@@ -418,7 +434,7 @@ def test_adding_an_option_keeps_the_queues_of_the_tutorial(document, option):
 
 
 class TestLocking:
-    document = "howto/locking.md"
+    document = "internals/locking.md"
 
     @pytest.fixture
     def seats(self, shop):

@@ -191,7 +191,7 @@ def test_the_replacements_for_celerys_commands(project):
 def test_the_snippet_for_calls_at_startup_leaves_nothing_open(tmp_path, database, call, imported):
     write_celery_site(tmp_path, connection.settings_dict["NAME"])
     append(tmp_path / "settings.py", f"DATABASES['default'] |= {database}")
-    append(tmp_path / "asgi.py", ASGI, call, recipe("howto/enqueue.md", "close_pool"))
+    append(tmp_path / "asgi.py", ASGI, call, recipe("howto/startup.md", "close_pool"))
     project = Project(tmp_path, {**server_environment(), "DJANGO_SETTINGS_MODULE": "settings"})
 
     project.run("python", "-c", SERVER, imported)
