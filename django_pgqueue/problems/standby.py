@@ -9,7 +9,7 @@ from django_pgqueue.db.monitoring import standby
 from .problem import Problem, Severity, quoted
 
 # Heartbeats are commits too, so live workers seem to be dead or stalled. Starting more would only add sessions.
-EXPLAINED_KINDS = frozenset({"no_worker", "unserved_queue", "gone_worker", "stuck_loop"})
+EXPLAINED_KINDS = frozenset({"no_worker", "unserved_queue", "gone_worker", "stuck_loop", "late_queue"})
 
 
 def hanging_commits(connection: Connection) -> Problem | None:

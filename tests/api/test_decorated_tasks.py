@@ -127,6 +127,9 @@ def test_the_command_shows_the_new_call_and_the_remedy(capsys, caplog, subcomman
     assert "give the complete --args and --kwargs" in warning
     assert not caplog.records
 
+    Job.objects.filter(pk=tasks.unknown.enqueue(123).id).edit({"x": 1})
+    assert "may not fit its function" in caplog.text, "a later edit in Python must be logged again"
+
 
 @pytest.mark.usefixtures("in_english")
 def test_the_admin_shows_the_new_call_and_the_remedy(admin):

@@ -100,7 +100,8 @@ def test_commands_accept_the_time_that_they_print(pgqueue, settings, zone, time)
 def test_only_utc_and_the_current_zone_are_known_by_name(settings):
     settings.TIME_ZONE = "Europe/Berlin"
 
-    assert parse_when("2030-05-17 09:30 utc") == datetime(2030, 5, 17, 9, 30, tzinfo=UTC)
+    for name in ("utc", "GMT", "Z"):
+        assert parse_when(f"2030-05-17 09:30 {name}") == datetime(2030, 5, 17, 9, 30, tzinfo=UTC)
     for text in ("2030-05-17 09:30 CST", "2030-05-17 09:30 CET", "2030-05-17 09:30 pm", "2030-05-17 09:30+02:00 UTC"):
         with pytest.raises(ValueError, match="Enter a date and time"):
             parse_when(text)

@@ -176,6 +176,22 @@ def test_a_lost_connection_is_closed_and_the_others_are_not(over_tcp, clock, cap
         connection.connection.execute("SELECT 1")
 
 
+@pytest.mark.linux
+@pytest.mark.parametrize(("family", "idle"), [(socket.AF_INET, [10]), (socket.AF_INET6, [10]), (socket.AF_UNIX, [])])
+def test_tcp_sockets_get_keepalives_and_a_unix_socket_is_left_alone(monkeypatch, family, idle):
+    monkeypatch.setattr(silent_failures, "_lease", 60)
+    monkeypatch.setattr(system, "set_keepalives", set_keepalives := mock.Mock())
+
+    with socket.socket(family) as unconnected:
+        pgconn = mock.Mock(info=[], socket=unconnected.fileno())
+        server_sql = silent_failures.watch(pgconn)
+        silent_failures.close_lost(renewed_at=0.0)
+
+    assert [call.args[1] for call in set_keepalives.call_args_list] == idle
+    assert bool(server_sql) == bool(idle)
+    assert silent_failures.give_up_seconds(pgconn) == 75
+
+
 # ---- The COMMIT of an atomic task
 
 

@@ -12,8 +12,10 @@ from django_pgqueue.db.client.reconnect import StandbyWait
 from django_pgqueue.db.monitoring import standby
 from django_pgqueue.models import Job
 from django_pgqueue.monitoring import doctor, health
+from django_pgqueue.problems.workers import WORKERS_PAGE
 from tests.support.app.tasks import nothing
 from tests.support.helpers import InThread, database_alias, enqueue, here, wait_until
+from tests.support.monitoring import make_due_since, register_fake_worker
 from tests.support.roles import worker_role  # noqa: F401
 from tests.support.workers import OFTEN
 
@@ -85,16 +87,28 @@ def test_the_commits_of_others_do_not_stop_a_worker(monkeypatch, name, changes):
         assert not is_refused(**SYNCHRONOUS)
 
 
-@pytest.mark.parametrize("has_jobs", [True, False])
-def test_doctor_and_the_health_check_name_the_standby_instead_of_advising_a_worker(monkeypatch, has_jobs):
+@pytest.mark.parametrize(
+    ("has_jobs", "worker"),
+    [
+        (False, None),
+        (True, None),
+        (True, {"named": ["other"]}),
+        (True, {"seconds_since_seen": 65}),
+        (True, {"seconds_since_loop": 99}),
+    ],
+    ids=str,
+)
+def test_doctor_and_the_health_check_name_the_standby_instead_of_advising_a_worker(monkeypatch, has_jobs, worker):
     monkeypatch.setattr(standby, "HANGING_SECONDS", 0.0)
     if has_jobs:
-        enqueue()
+        make_due_since(enqueue(), seconds=600)
+    if worker:
+        register_fake_worker(**worker)
 
     with hanging_commit("pgqueue maintenance 1"):
         monkeypatch.setitem(connection.settings_dict["OPTIONS"], "options", SYNCHRONOUS["options"])
         here("SET synchronous_commit = on")
-        errors = [problem for problem in doctor.examine("default") if problem.severity == "error"]
+        errors = [each for each in doctor.examine("default") if each.severity == "error" or each.link == WORKERS_PAGE]
         [check] = health.run_checks(health.Scope.for_backend(nothing.get_backend()))
 
     assert [problem.kind for problem in errors] == ["standby"]

@@ -26,7 +26,7 @@ TESTS = {
     "db/claim.py": _CLAIMS,
     "db/fence.py": _OUTCOMES,
     "db/running.py": ("db/test_fence.py", "worker/child/test_progress.py", "execution/test_progress_writer.py"),
-    "execution/atomic.py": ("execution/test_atomic.py", "db/test_fence.py"),
+    "execution/atomic.py": ("execution/test_atomic.py", "execution/test_silent_failures.py", "db/test_fence.py"),
     "db/controls/actions.py": (
         "db/test_actions.py",
         "db/test_requeue.py",

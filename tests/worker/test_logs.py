@@ -14,7 +14,7 @@ import pytest
 from django_pgqueue.worker import threads
 from django_pgqueue.worker.child.startup.schedule_sync import ScheduleSync
 from django_pgqueue.worker.child.supervisor_link import CommandReader
-from django_pgqueue.worker.logs import LogWriter, _with_default_format
+from django_pgqueue.worker.logs import LogWriter, _avoid_duplicate, _with_default_format
 from django_pgqueue.worker.maintenance.loop import MaintenanceThread
 from django_pgqueue.worker.slots.stopping.interrupter import Interrupter
 from django_pgqueue.worker.supervisor.listener import Listener
@@ -289,3 +289,25 @@ def test_debug_does_not_print_the_frameworks_records_for_each_job(start_worker):
 
     assert (worker.wait(), row(int(job.id), "status")) == (0, ("done",))
     assert "Task id=" not in worker.log
+
+
+@pytest.mark.parametrize(
+    ("format", "level", "expected"),
+    [
+        (logging.BASIC_FORMAT, logging.NOTSET, "default"),
+        ("own %(message)s", logging.NOTSET, "own"),
+        ("own %(message)s", logging.ERROR, "default"),
+        ("own %(tenant)s", logging.NOTSET, "own"),
+    ],
+)
+def test_a_record_is_written_once_although_the_root_logger_has_got_a_handler(capsys, format, level, expected):
+    default, later = logging.StreamHandler(), logging.StreamHandler()
+    default.setFormatter(logging.Formatter("default %(message)s"))
+    default.addFilter(_avoid_duplicate)
+    later.setFormatter(logging.Formatter(format))
+    later.setLevel(level)
+
+    with patch.object(logger, "handlers", [default]), patch.object(logging.root, "handlers", [later]):
+        logger.warning("text", extra={"tenant": "acme"})
+
+    assert [line.split()[0] for line in capsys.readouterr().err.splitlines()] == [expected]

@@ -1,10 +1,18 @@
 """How the supervisor tells a hung child from a busy one."""
 
+from unittest.mock import Mock
+
 import pytest
 
 from django_pgqueue.core.outcomes import Claim
-from django_pgqueue.worker.ipc.claim_table import Vitals
-from django_pgqueue.worker.supervisor.hangs import LOOP_STALLED_SECONDS, UNRESPONSIVE_SECONDS, HangDetector
+from django_pgqueue.worker.ipc.claim_table import ClaimState, Vitals
+from django_pgqueue.worker.supervisor.hangs import (
+    LOOP_STALLED_SECONDS,
+    UNRESPONSIVE_SECONDS,
+    ChildMonitor,
+    HangDetector,
+)
+from tests.support.stand_ins import FakeChild
 
 GRACE = 25.0
 
@@ -118,6 +126,26 @@ def test_a_childs_only_job_keeps_its_grace_period_unless_it_holds_the_gil(child,
         assert child.advance(1000)
 
     assert expected <= child.clock.now - began <= expected + 2
+
+
+@pytest.mark.parametrize(
+    ("started", "grace", "expected"), [([True, False], 300, 10), ([True, True], 300, 300), ([True], 3, 3)]
+)
+def test_a_child_that_holds_the_gil_gets_its_grace_period_only_for_other_running_jobs(clock, started, grace, expected):
+    process = FakeChild()
+    process.holds = [ClaimState(Claim(job_id, 1), started=each) for job_id, each in enumerate(started)]
+    process.stack_file = Mock(dumped=list)
+    process.dump_stacks = Mock()
+    process.set_vitals(loop_alive_at=clock.now, interpreter_alive_at=clock.now)
+    monitor = ChildMonitor(process, grace)
+    deadline = clock.now + 20
+    process.overdue = lambda: {Claim(0, 1): deadline} if clock.now > deadline else {}
+
+    while not process.was_killed and clock.now < deadline + 400:
+        clock.now += 1
+        monitor.check()
+
+    assert expected <= clock.now - deadline <= expected + 2
 
 
 def test_overdue_time_does_not_accumulate_across_tasks(child):
