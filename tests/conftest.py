@@ -121,10 +121,12 @@ def django_db_setup(django_db_setup, django_db_blocker):
 
 def _drop_roles() -> None:
     """Drop the roles that a killed run has left on the suite's own server. They outlive its databases."""
-    from .support.helpers import here
+    from .support.helpers import run_sql
 
-    for (role,) in here("SELECT oid::regrole::text FROM pg_roles WHERE rolname <> current_user AND rolname !~ '^pg_'"):
-        here(f"DROP OWNED BY {role}; DROP ROLE {role}")
+    for (role,) in run_sql(
+        "SELECT oid::regrole::text FROM pg_roles WHERE rolname <> current_user AND rolname !~ '^pg_'"
+    ):
+        run_sql(f"DROP OWNED BY {role}; DROP ROLE {role}")
 
 
 @pytest.hookimpl(wrapper=True)

@@ -4,7 +4,7 @@ import pytest
 from django.db import ProgrammingError, connections
 
 from tests.support.admin_pages import LIST, OVERVIEW, text_of
-from tests.support.helpers import enqueue, here
+from tests.support.helpers import enqueue, run_sql
 from tests.support.limits import TWO
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("in_english")]
@@ -15,17 +15,17 @@ RENAME_SQL = "ALTER TABLE django_pgqueue_{} RENAME {} TO {}"
 @pytest.fixture
 def hide_column(request):
     def hide(table, column):
-        here(RENAME_SQL.format(table, column, "hidden"))
-        request.addfinalizer(lambda: here(RENAME_SQL.format(table, "hidden", column)))
+        run_sql(RENAME_SQL.format(table, column, "hidden"))
+        request.addfinalizer(lambda: run_sql(RENAME_SQL.format(table, "hidden", column)))
 
     return hide
 
 
 @pytest.fixture
 def unapplied():
-    here("UPDATE django_migrations SET app = 'hidden' WHERE app = 'django_pgqueue' AND name >= '0038'")
+    run_sql("UPDATE django_migrations SET app = 'hidden' WHERE app = 'django_pgqueue' AND name >= '0038'")
     yield "not applied: 0038_limit_overrides, 0039"
-    here("UPDATE django_migrations SET app = 'django_pgqueue' WHERE app = 'hidden'")
+    run_sql("UPDATE django_migrations SET app = 'django_pgqueue' WHERE app = 'hidden'")
 
 
 @pytest.mark.parametrize("is_atomic", [False, True])

@@ -15,7 +15,7 @@ from tests.support.admin_pages import (
     run_page_action,
     text_of,
 )
-from tests.support.helpers import here
+from tests.support.helpers import run_sql
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("in_english")]
 
@@ -82,13 +82,13 @@ def test_discard_skips_locked_job(admin):
 def test_a_reference_from_another_table_is_explained_with_what_was_discarded(admin, monkeypatch):
     monkeypatch.setattr(querysets, "BATCH_ROWS", 2)
     *others, kept = (make_job("failed") for _ in range(3))
-    here("CREATE TABLE invoice (job_id bigint REFERENCES django_pgqueue_job)")
+    run_sql("CREATE TABLE invoice (job_id bigint REFERENCES django_pgqueue_job)")
     try:
-        here("INSERT INTO invoice VALUES (%s)", [kept.pk])
+        run_sql("INSERT INTO invoice VALUES (%s)", [kept.pk])
         partly = messages_of(run_action(admin, "discard", *others, kept))
         refusals = [messages_of(run(admin, "discard", kept)) for run in (run_action, run_page_action)]
     finally:
-        here("DROP TABLE invoice")
+        run_sql("DROP TABLE invoice")
 
     assert partly == [
         ("warning", "2 jobs were discarded."),

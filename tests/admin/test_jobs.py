@@ -35,7 +35,7 @@ from tests.support.admin_pages import (
     text_of,
     without_tags,
 )
-from tests.support.helpers import here
+from tests.support.helpers import run_sql
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("in_english")]
 
@@ -322,7 +322,7 @@ def test_page_shows_what_the_job_has_and_nothing_empty(admin):
 )
 def test_any_json_in_any_column_breaks_no_page(admin, document):
     job = make_job("failed", last_error="OSError: unplugged", on_dependency_failure="wait")
-    here(
+    run_sql(
         f"UPDATE django_pgqueue_job SET {', '.join(f'{name} = %(json)s' for name in json_columns(Job))}",
         {"json": document},
     )
@@ -541,7 +541,7 @@ def test_viewing_does_not_wait_for_row_locks(admin):
 @pytest.mark.django_db(databases=["default", "other"], transaction=True)
 def test_admin_uses_backend_database(admin, settings):
     settings.TASKS = {"default": {**settings.TASKS["default"], "OPTIONS": {"DATABASE": "other"}}}
-    here = make_job("failed", id=1)
+    in_default = make_job("failed", id=1)
     make_job("pending", using="other", queue_name="there", id=1)
     first, second = [make_job("failed", using="other", id=number) for number in (2, 3)]
 
@@ -555,8 +555,8 @@ def test_admin_uses_backend_database(admin, settings):
     assert messages_of(many) == [("success", "1 job was requeued.")]
     assert set(Job.objects.using("other").values_list("status", flat=True)) == {"pending"}
     assert [entry[0] for entry in history()] == [2, 3]
-    here.refresh_from_db()
-    assert here.status == "failed"
+    in_default.refresh_from_db()
+    assert in_default.status == "failed"
 
 
 def test_naive_datetimes_use_default_time_zone(settings):

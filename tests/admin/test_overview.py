@@ -28,7 +28,7 @@ from tests.support.admin_pages import (
     text_of,
     without_tags,
 )
-from tests.support.helpers import backend, here
+from tests.support.helpers import backend, run_sql
 from tests.support.monitoring import append, make_worker
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("in_english")]
@@ -240,7 +240,7 @@ def test_page_works_without_use_tz(admin, settings):
 def test_infinite_wait_is_rendered(admin, capsys):
     make_worker()
     make_job()
-    here("UPDATE django_pgqueue_job SET available_at = '-infinity'")
+    run_sql("UPDATE django_pgqueue_job SET available_at = '-infinity'")
 
     page = text_of(admin.get(OVERVIEW))
     call_command("pgqueue", "stats")

@@ -18,7 +18,7 @@ from tests.support import incident
 from tests.support.admin_pages import OVERVIEW, make_attempt, make_job, page_of, text_of, without_tags
 from tests.support.app import admin_tasks
 from tests.support.app.paused_tasks import rationed
-from tests.support.helpers import here
+from tests.support.helpers import run_sql
 from tests.support.incident import fail
 from tests.support.limits import ONE, member
 from tests.support.monitoring import make_worker, problems
@@ -183,7 +183,7 @@ def test_the_id_of_a_line_follows_its_http_status(viewer):
 
 
 def raise_in_database(code):
-    return lambda *args: here(f"DO $$ BEGIN RAISE {code}; END $$")
+    return lambda *args: run_sql(f"DO $$ BEGIN RAISE {code}; END $$")
 
 
 def test_a_detail_is_left_out_if_its_table_has_been_locked_since_the_problems_were_found(viewer, monkeypatch):

@@ -21,7 +21,7 @@ from django_pgqueue.models.tables import queue_models
 from django_pgqueue.overrides import override_limit
 from tests.support.admin_pages import make_failed_dependencies, make_job, run_page_action
 from tests.support.app.tasks import nothing
-from tests.support.helpers import here
+from tests.support.helpers import run_sql
 from tests.support.monitoring import make_worker
 from tests.support.rows import HOUR, ago, from_now
 from tests.support.schedules import make_schedule
@@ -161,7 +161,7 @@ def client_with(client):
 
 def stored_rows():
     tables = [model._meta.db_table for model in (*queue_models(), LogEntry)]
-    return set(here(" UNION ALL ".join(f"SELECT '{table}', {table}::text FROM {table}" for table in tables)))
+    return set(run_sql(" UNION ALL ".join(f"SELECT '{table}', {table}::text FROM {table}" for table in tables)))
 
 
 def test_every_action_and_url_is_known_to_change_something_or_not():

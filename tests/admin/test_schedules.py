@@ -16,7 +16,7 @@ from django_pgqueue.models import Job, Schedule, ScheduleProgress
 from tests.support.admin_pages import NOON, facts_of, history, make_job, messages_of, text_of
 from tests.support.app import action_tasks, admin_tasks, tasks
 from tests.support.forms import submit_form
-from tests.support.helpers import backend, here
+from tests.support.helpers import backend, run_sql
 from tests.support.schedules import make_schedule
 
 LIST = "/admin/django_pgqueue/schedule/"
@@ -47,7 +47,7 @@ def errors_of(response):
 
 def test_list_shows_timing_and_last_run(admin):
     schedule = make_schedule(expression="30 2 * * mon-fri", time_zone="Europe/Berlin")
-    [(now,)] = here("SELECT now()")
+    [(now,)] = run_sql("SELECT now()")
     make_job("done")
     job = Job.objects.create(backend="default", queue_name="default", task_path=TASK, status="failed", finished_at=now)
     ScheduleProgress.objects.create(

@@ -15,7 +15,7 @@ from django_pgqueue.management.commands.pgqueue import Command
 from django_pgqueue.models import Effect, Job, ScheduleProgress, Worker
 from tests.support.admin_pages import LIST, make_attempt, make_job, run_action, shown_ids, text_of
 from tests.support.app import admin_tasks
-from tests.support.helpers import here
+from tests.support.helpers import run_sql
 from tests.support.schedules import make_schedule
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("in_english")]
@@ -64,7 +64,7 @@ def planted():
         )
     schedule = make_schedule(task_path=TASK, args=columns["args"], keys={"metadata": columns["metadata"]})
     ScheduleProgress.objects.create(schedule=schedule, planned_for=schedule.changed_at, problem=TEXT)
-    [(version,)] = here("SELECT xmin::text FROM django_pgqueue_job WHERE id = %s", [jobs["blocked"].pk])
+    [(version,)] = run_sql("SELECT xmin::text FROM django_pgqueue_job WHERE id = %s", [jobs["blocked"].pk])
     refused = {jobs["blocked"].pk: {"row": version, "reason": TEXT}}
     Worker.objects.create(name="host", hostname="a", process_id=1, queues="*", concurrency=4, refused=refused)
     return jobs

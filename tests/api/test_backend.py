@@ -39,10 +39,10 @@ from tests.support.helpers import (
     claim_one,
     database_alias,
     expire_lease,
-    here,
     make_due,
     name_of,
     row,
+    run_sql,
 )
 
 SUCCESSFUL, FAILED, READY, RUNNING = (
@@ -93,7 +93,7 @@ def test_async_tasks_run(db):
     tasks.confirm_order_async.enqueue(7)
 
     assert [each.status for each in run_jobs()] == [SUCCESSFUL] * 2
-    assert here("SELECT note FROM app_mark") == [("order 7 confirmed",)]
+    assert run_sql("SELECT note FROM app_mark") == [("order 7 confirmed",)]
 
 
 def test_invalid_options_raise_on_first_use(db, settings):
@@ -259,7 +259,7 @@ def test_requeue_resets_result(db):
 )
 def test_job_status_maps_to_result_status(db, status, expected):
     result = tasks.add.enqueue(1, 2)
-    here(
+    run_sql(
         "UPDATE django_pgqueue_job SET status = %s, finished_at = CASE %s WHEN 'cancelled' THEN now() END",
         [status, status],
     )
@@ -325,7 +325,7 @@ def test_unknown_id_does_not_break_transaction(db):
         with pytest.raises(TaskResultDoesNotExist):
             tasks.add.get_result(unknown)
 
-    assert here("SELECT 1") == [(1,)]
+    assert run_sql("SELECT 1") == [(1,)]
 
 
 def test_result_of_another_task_raises_mismatch(db):
@@ -382,7 +382,7 @@ def test_result_is_readable_after_queue_is_removed(db, settings):
 def test_result_is_readable_after_task_is_deleted(db, path):
     result = tasks.add.enqueue(1, 2)
     run_jobs()
-    here("UPDATE django_pgqueue_job SET task_path = %s", [path])
+    run_sql("UPDATE django_pgqueue_job SET task_path = %s", [path])
 
     found = task_backends["default"].get_result(result.id)
     found.refresh()
@@ -399,7 +399,7 @@ def test_result_is_readable_after_task_is_deleted(db, path):
 @pytest.mark.parametrize("args", ["null", '"x"', '{"a": 1}', "7", "[" * 500 + "]" * 500], ids=lambda text: text[:9])
 def test_result_is_readable_with_corrupt_arguments(db, args):
     result = tasks.add.enqueue(1, 2)
-    here("UPDATE django_pgqueue_job SET args = %s::jsonb, kwargs = '[]'", [args])
+    run_sql("UPDATE django_pgqueue_job SET args = %s::jsonb, kwargs = '[]'", [args])
 
     found = tasks.add.get_result(result.id)
 
@@ -454,7 +454,7 @@ def test_success_signals_share_one_result(db, signals):
 
 def test_task_finished_is_not_sent_for_retries(db, signals):
     result = tasks.send_receipt.using(queue_name="default").enqueue(1)
-    here("UPDATE django_pgqueue_job SET task_path = 'tests.support.app.tasks.refuse_order'")
+    run_sql("UPDATE django_pgqueue_job SET task_path = 'tests.support.app.tasks.refuse_order'")
 
     run_jobs()
     make_due(int(result.id))
@@ -490,7 +490,7 @@ def test_failure_receivers_see_exception_in_exc_info(db, error):
 
     tasks.ACTS["fail"] = action
     tasks.act.enqueue("fail")
-    here("UPDATE django_pgqueue_job SET max_attempts = 1")
+    run_sql("UPDATE django_pgqueue_job SET max_attempts = 1")
     task_finished.connect(receiver)
     try:
         run_jobs()

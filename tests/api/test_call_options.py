@@ -17,7 +17,7 @@ from django_pgqueue.execution import attempt
 from django_pgqueue.models import Job
 from django_pgqueue.testing import run_jobs
 from tests.support.app import option_tasks as tasks
-from tests.support.helpers import InThread, StubExecutor, claim_one, here, row
+from tests.support.helpers import InThread, StubExecutor, claim_one, row, run_sql
 
 pytestmark = pytest.mark.django_db
 
@@ -142,7 +142,7 @@ class TestWait:
 
         with transaction.atomic():
             if how == "snapshot":
-                here("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+                run_sql("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
             elif how == "savepoint":
                 with transaction.atomic():
                     result = tasks.step.enqueue()

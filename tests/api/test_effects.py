@@ -32,10 +32,10 @@ from tests.support.helpers import (
     claim_one,
     database_alias,
     enqueue,
-    here,
     make_due,
     pid_of,
     row,
+    run_sql,
     second_connection,
     sql,
     wait_until,
@@ -165,7 +165,7 @@ def test_outcome_is_unknown_after_process_dies():
     job_id, _ = run_attempt(lambda: None)
     execution = statements.Execution("charge", "a", Claim(job_id, 1))
     assert statements.begin(connection, execution, None)
-    here(
+    run_sql(
         "UPDATE django_pgqueue_job SET status = 'running', finished_at = NULL, lease_until = now() WHERE id = %s",
         [job_id],
     )
@@ -309,8 +309,8 @@ def test_an_effect_begins_if_a_concurrent_call_has_just_done_nothing(monkeypatch
 
 @committing
 def test_an_effect_whose_result_the_database_refuses_is_not_repeated(request):
-    here("ALTER TABLE django_pgqueue_effect ADD CONSTRAINT no_result CHECK (result IS NULL)")
-    request.addfinalizer(lambda: here("ALTER TABLE django_pgqueue_effect DROP CONSTRAINT no_result"))
+    run_sql("ALTER TABLE django_pgqueue_effect ADD CONSTRAINT no_result CHECK (result IS NULL)")
+    request.addfinalizer(lambda: run_sql("ALTER TABLE django_pgqueue_effect DROP CONSTRAINT no_result"))
     gateway = Gateway()
 
     for _ in range(2):
@@ -420,7 +420,7 @@ def test_rollback_flag_is_preserved():
 
 @committing
 def test_effect_is_recorded_if_function_closes_connection():
-    here("BEGIN")
+    run_sql("BEGIN")
 
     once("charge", connection.close)
 
@@ -429,10 +429,10 @@ def test_effect_is_recorded_if_function_closes_connection():
 
 @committing
 def test_raw_sql_transaction_counts_as_open():
-    here("BEGIN")
+    run_sql("BEGIN")
     with pytest.raises(Fail):
         once("charge", lambda: Mark.objects.create(note="paid").pk)
-    here("ROLLBACK")
+    run_sql("ROLLBACK")
 
     assert effect_status() == "unknown"
 
@@ -442,7 +442,7 @@ def test_aborted_transaction_prevents_effect():
     gateway = Gateway()
     with transaction.atomic():
         with pytest.raises(Exception, match="division by zero"):
-            here("SELECT 1 / 0")
+            run_sql("SELECT 1 / 0")
         with pytest.raises(Exception, match="transaction is aborted"):
             once("charge", gateway.charge)
         transaction.set_rollback(True)
@@ -453,7 +453,7 @@ def test_aborted_transaction_prevents_effect():
 @committing
 def test_works_with_prepared_statements(monkeypatch):
     with database_alias("prepared", prepare_threshold=0) as prepared, transaction.atomic(using="prepared"):
-        here("SELECT 1")
+        run_sql("SELECT 1")
         monkeypatch.setattr(effects, "default_database", lambda: "prepared")
         assert once("charge", Gateway().charge) == once("charge", Gateway().charge)
         assert pid_of(prepared) != pid_of(connection)

@@ -10,7 +10,7 @@ from django_pgqueue.models import Effect, Job
 from tests.support.app.models import Mark
 from tests.support.app.tasks import nothing
 from tests.support.documents import DOCS, blocks
-from tests.support.helpers import here
+from tests.support.helpers import run_sql
 
 pytestmark = pytest.mark.django_db
 
@@ -28,7 +28,10 @@ KINDS = {
     "dependent": (DEPENDENT, lambda first: nothing.using(depends_on=[first]).enqueue().id),
     "keep": (KEYED, lambda first: keyed.enqueue().id),
     "keep bulk": (KEYED, lambda first: nothing.enqueue_many([[]], job_keys=["key"])[0]),
-    "keep SQL": (KEYED, lambda first: here("SELECT pgqueue_enqueue(%s, job_key => 'key')", [keyed.module_path])[0][0]),
+    "keep SQL": (
+        KEYED,
+        lambda first: run_sql("SELECT pgqueue_enqueue(%s, job_key => 'key')", [keyed.module_path])[0][0],
+    ),
     "replace": (REPLACING, lambda first: keyed.using(if_exists="replace").enqueue().id),
     "debounce": (REPLACING, lambda first: keyed.using(if_exists="debounce", delay=1, max_delay=5).enqueue().id),
 }
@@ -36,12 +39,12 @@ KINDS = {
 
 @contextmanager
 def role_with(grants):
-    here("CREATE ROLE pgqueue_test_web")  # The test's transaction is rolled back.
+    run_sql("CREATE ROLE pgqueue_test_web")  # The test's transaction is rolled back.
     for grant in grants:
-        here(f"GRANT {grant} TO pgqueue_test_web")
-    here("SET LOCAL ROLE pgqueue_test_web")
+        run_sql(f"GRANT {grant} TO pgqueue_test_web")
+    run_sql("SET LOCAL ROLE pgqueue_test_web")
     yield
-    here("RESET ROLE")
+    run_sql("RESET ROLE")
 
 
 @pytest.mark.parametrize("holder", ["waiting", "running", "expired", "unanswered"])
@@ -52,7 +55,7 @@ def test_the_documented_grants_are_enough(kind, holder):
     if holder == "running":
         Job.objects.claim("worker")
     elif holder != "waiting":
-        here("UPDATE django_pgqueue_job SET expires_at = now() - interval '1 s'")
+        run_sql("UPDATE django_pgqueue_job SET expires_at = now() - interval '1 s'")
     if holder == "unanswered":
         Effect.objects.create(key="charge", status="unknown", held_jobs=[int(first.id)])
 
@@ -66,13 +69,13 @@ def test_the_documented_grants_are_enough(kind, holder):
 
 def test_a_role_that_cannot_read_jobs_learns_nothing_about_their_effects():
     with role_with([]), pytest.raises(ProgrammingError, match="permission denied"), transaction.atomic():
-        here("SELECT pgqueue_unanswered_jobs('{1}')")
+        run_sql("SELECT pgqueue_unanswered_jobs('{1}')")
 
 
 @pytest.mark.parametrize("kind", ["plain", "bulk", "dependent", "keep"])
 def test_an_enqueue_before_migrate_names_the_remedy(kind):
     first = nothing.enqueue()
-    here("SET LOCAL search_path = pg_catalog")
+    run_sql("SET LOCAL search_path = pg_catalog")
 
     with pytest.raises(ProgrammingError, match=r"not ready .*Run 'manage.py migrate django_pgqueue'") as raised:
         KINDS[kind][1](first)
@@ -88,8 +91,8 @@ def test_recipe_for_migrations_enqueues_only_if_there_are_rows(has_rows):
     if has_rows:
         Mark.objects.create()
     else:
-        here("ALTER TABLE django_pgqueue_job RENAME TO missing")
+        run_sql("ALTER TABLE django_pgqueue_job RENAME TO missing")
 
     names["fill_totals_later"](apps, None)
 
-    assert here(f"SELECT count(*) FROM {'django_pgqueue_job' if has_rows else 'missing'}") == [(int(has_rows),)]
+    assert run_sql(f"SELECT count(*) FROM {'django_pgqueue_job' if has_rows else 'missing'}") == [(int(has_rows),)]

@@ -26,7 +26,7 @@ from tests.support.helpers import (
     sql,
     wait_for_waiter,
 )
-from tests.support.limits import admit, end, run_next
+from tests.support.limits import admit, finish_job, run_next
 
 replacing = send_one_receipt.using(if_exists="replace")
 
@@ -54,7 +54,7 @@ class TestReplace:
 
         assert replacing.enqueue(1, text="new").kwargs == {"text": "old"}
 
-        end(claim, Retried, 60.0, ErrorRecord.plain(ValueError, "no"))
+        finish_job(claim, Retried, 60.0, ErrorRecord.plain(ValueError, "no"))
         assert replacing.enqueue(1, text="new").kwargs == {"text": "old"}
 
     def test_replaced_job_keeps_queue_position(self):

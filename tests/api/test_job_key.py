@@ -19,8 +19,8 @@ from tests.support.helpers import (
     claim_of,
     claim_one,
     database_alias,
-    here,
     pid_of,
+    run_sql,
     second_connection,
     wait_for_lock_wait,
     wait_for_waiter,
@@ -243,7 +243,7 @@ class TestTwoCallers:
     def test_constant_enqueues_do_not_starve_job(self):
         """With overlapping callers, the row could be locked at all times."""
         found = int(nothing.using(job_key=KEY).enqueue().id)
-        here("UPDATE django_pgqueue_job SET available_at = clock_timestamp() - interval '6 s'")
+        run_sql("UPDATE django_pgqueue_job SET available_at = clock_timestamp() - interval '6 s'")
         with transaction.atomic():
             nothing.using(job_key=KEY).enqueue()
 

@@ -6,7 +6,7 @@ from django.db import transaction
 from django_pgqueue import sources
 from django_pgqueue.testing import run_jobs
 from tests.support.app.tasks import ACTS, act_with_context
-from tests.support.helpers import here, row
+from tests.support.helpers import row, run_sql
 
 
 @pytest.mark.django_db(transaction=True)
@@ -18,9 +18,9 @@ def test_a_start_survives_the_rollback_of_an_open_transaction(monkeypatch, way):
                 sources.mark_started(context, {"started": True}, is_last=True)
                 transaction.set_rollback(True)
         else:
-            here("BEGIN")
+            run_sql("BEGIN")
             sources.mark_started(context, {"started": True}, is_last=True)
-            here("ROLLBACK")
+            run_sql("ROLLBACK")
         return row(job.id, "max_attempts")[0]
 
     monkeypatch.setitem(ACTS, "start", start)

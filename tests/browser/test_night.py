@@ -15,7 +15,7 @@ from django_pgqueue.models import Job, Worker
 from django_pgqueue.problems import facts
 from tests.support.app import night_tasks
 from tests.support.app.models import Mark
-from tests.support.helpers import here, wait_until
+from tests.support.helpers import run_sql, wait_until
 
 try:
     from playwright.sync_api import expect
@@ -52,10 +52,10 @@ def night(start_worker, monkeypatch):
     killed = start_worker("--queue", "email").wait_ready()
     [name] = wait_until(lambda: Worker.objects.filter(process_id=killed.pid).values_list("name", flat=True), "its row")
     killed.kill_all()
-    here("UPDATE django_pgqueue_worker SET seen_at = seen_at - interval '5 min' WHERE name = %s", [name])
+    run_sql("UPDATE django_pgqueue_worker SET seen_at = seen_at - interval '5 min' WHERE name = %s", [name])
     # As if it had begun hours ago.
-    here("UPDATE django_pgqueue_job SET claimed_at = claimed_at - interval '2 h' WHERE id = %s", [int(hanging.id)])
-    here("UPDATE django_pgqueue_job SET available_at = available_at - interval '12 min' WHERE queue_name = 'slow'")
+    run_sql("UPDATE django_pgqueue_job SET claimed_at = claimed_at - interval '2 h' WHERE id = %s", [int(hanging.id)])
+    run_sql("UPDATE django_pgqueue_job SET available_at = available_at - interval '12 min' WHERE queue_name = 'slow'")
     assert worker.process.poll() is None
     yield session
     session.close()
@@ -90,7 +90,7 @@ def test_overview_guides_operator_through_incident(visit, night, start_worker):
     # End the session
     locked.locator("summary").click()
     [statement] = re.findall(r"SELECT pg_terminate_backend\(\d+\)", locked.inner_text())
-    here(statement)
+    run_sql(statement)
     expect(locked).to_have_count(0, timeout=WITHIN)
 
     # Inspect and cancel the stuck job

@@ -20,7 +20,7 @@ from django_pgqueue.monitoring.wait_reasons import task_pause
 from tests.support.admin_pages import LIST, OVERVIEW, make_job, messages_of, page_of, run_action, text_of
 from tests.support.app.paused_tasks import harmful
 from tests.support.forms import submit_form
-from tests.support.helpers import backend, claim_one, enqueue, here, new_job
+from tests.support.helpers import backend, claim_one, enqueue, new_job, run_sql
 from tests.support.monitoring import append, problems, register_fake_worker
 from tests.support.roles import worker_role as worker_role
 from tests.support.rows import ago, locked
@@ -245,7 +245,7 @@ def test_the_admin_requires_the_permission_to_view_jobs(client, view):
 
 def test_the_grants_of_earlier_releases_suffice_for_everything_else(pgqueue, admin, worker_role):
     job = make_job()
-    here(f"REVOKE ALL ON django_pgqueue_taskpause FROM {worker_role.name}; SET ROLE {worker_role.name}")
+    run_sql(f"REVOKE ALL ON django_pgqueue_taskpause FROM {worker_role.name}; SET ROLE {worker_role.name}")
     try:
         assert {admin.get(page).status_code for page in (OVERVIEW, LIST, f"{LIST}tasks/", page_of(job))} == {200}
         assert list(StatsCollector().collect())
@@ -256,7 +256,7 @@ def test_the_grants_of_earlier_releases_suffice_for_everything_else(pgqueue, adm
         with pytest.raises(CommandError, match="django_pgqueue_taskpause"):
             pgqueue("pause-task")
     finally:
-        here("RESET ROLE")
+        run_sql("RESET ROLE")
 
 
 @pytest.mark.parametrize(

@@ -20,7 +20,7 @@ from tests.support.admin_pages import NOON, make_attempt, make_failed_dependenci
 from tests.support.app.command_tasks import charge
 from tests.support.app.tasks import add, nothing
 from tests.support.app.worker_tasks import fail
-from tests.support.helpers import backend, claim_one, enqueue, here, name_of, row, second_connection, sql
+from tests.support.helpers import backend, claim_one, enqueue, name_of, row, run_sql, second_connection, sql
 from tests.support.monitoring import append, make_worker
 
 pytestmark = pytest.mark.django_db
@@ -212,7 +212,7 @@ def test_summary_distinguishes_missing_from_skipped(capsys):
 
 
 def test_missing_tables_raise_command_error(pgqueue):
-    here("ALTER TABLE django_pgqueue_job RENAME TO gone")
+    run_sql("ALTER TABLE django_pgqueue_job RENAME TO gone")
 
     with pytest.raises(CommandError, match=r"Run 'manage\.py migrate'"):
         pgqueue("list")
@@ -243,7 +243,7 @@ def test_invalid_arguments_raise_command_error(pgqueue, arguments, message):
 def test_prune_deletes_old_jobs_of_one_status(pgqueue):
     for status in ("done", "failed", "cancelled"):
         make_job(status)
-    fresh = make_job("failed", finished_at=here("SELECT now()")[0][0])
+    fresh = make_job("failed", finished_at=run_sql("SELECT now()")[0][0])
 
     assert pgqueue("prune", "--status", "failed", "--older-than", "30d") == "1 failed job(s) deleted.\n"
     assert json.loads(pgqueue("prune", "--older-than", "12h", "--json"))[0]["deleted"] == 1
@@ -351,7 +351,7 @@ def test_secrets_are_masked_except_in_json(pgqueue):
 def test_any_json_in_a_row_can_be_listed_and_shown(pgqueue, value):
     job = make_job("running")
     columns = ("args", "kwargs", "arg_types", "metadata", "progress", "return_value", "return_types", "history")
-    here(f"UPDATE django_pgqueue_job SET {', '.join(f'{name} = %(value)s' for name in columns)}", {"value": value})
+    run_sql(f"UPDATE django_pgqueue_job SET {', '.join(f'{name} = %(value)s' for name in columns)}", {"value": value})
 
     assert "tasks.add(" in pgqueue("list")
     assert " call  add(" in pgqueue("show", job.pk)

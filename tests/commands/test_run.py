@@ -30,7 +30,7 @@ from tests.support.app.models import Mark
 from tests.support.app.tasks import act, act_async, act_atomically, act_with_context, add, nothing
 from tests.support.app.worker_tasks import leave_transaction_open
 from tests.support.documents import ROOT
-from tests.support.helpers import PATIENCE_SECONDS, InThread, backend, claim_jobs, here, job_trigger, row, wait_until
+from tests.support.helpers import PATIENCE_SECONDS, InThread, backend, claim_jobs, job_trigger, row, run_sql, wait_until
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -383,7 +383,7 @@ def test_the_outcome_waits_for_a_lock_on_the_job(pgqueue, monkeypatch):
 
     def settle_while_locked(jobs, outcomes):
         monkeypatch.setattr(JobManager, "settle", settle)
-        here("SET lock_timeout = '20ms'")
+        run_sql("SET lock_timeout = '20ms'")
         with locked_elsewhere(job):
             return settle(jobs, outcomes)
 

@@ -12,7 +12,7 @@ from django_pgqueue.models import DeferredCall, Job, Schedule
 from tests.support.admin_pages import make_job
 from tests.support.app import tasks
 from tests.support.documents import DOCS, blocks
-from tests.support.helpers import backend, claim_one, here, second_connection, sql
+from tests.support.helpers import backend, claim_one, run_sql, second_connection, sql
 from tests.support.monitoring import findings
 from tests.support.schedules import SchedulingWorker, make_schedule, make_tick
 
@@ -91,7 +91,7 @@ def test_a_worker_on_the_copy_runs_nothing(database, make_driver, script):
     with SchedulingWorker("production", {}) as production:
         production.work()
     make_tick("nightly")
-    here(script)
+    run_sql(script)
 
     prepare("--noinput")
 
@@ -147,7 +147,7 @@ def test_the_commands_on_the_pages_work_and_uninstall_everything(monkeypatch):
             call_command(
                 *shlex.split(line.replace("shop.tasks.send_receipt", tasks.add.module_path), comments=True)[2:]
             )
-        left = here(
+        left = run_sql(
             "SELECT relname FROM pg_class WHERE relname LIKE '%pgqueue%'"
             " UNION SELECT proname FROM pg_proc WHERE proname LIKE '%pgqueue%'"
         )

@@ -17,7 +17,7 @@ from django_pgqueue.contrib.celery.checks import TESTED_VERSIONS, check_settings
 from django_pgqueue.contrib.celery.conf import ignored_broker_setting
 from django_pgqueue.monitoring.doctor import examine
 from tests.support.documents import ROOT
-from tests.support.helpers import backend, enqueue, here
+from tests.support.helpers import backend, enqueue, run_sql
 from tests.support.roles import worker_role as worker_role
 
 from .helpers import TASKS, job_of, recording
@@ -392,16 +392,16 @@ def test_doctor_asks_for_the_documented_grant_which_suffices(app, worker_role, s
         return [problem.text for problem in examine("default") if problem.kind.endswith("W013")]
 
     [grant] = re.findall(r"GRANT .*_celery_.* TO", (ROOT / "docs/operations/security.md").read_text())
-    here("REVOKE ALL ON django_pgqueue_celery_revocation FROM pgqueue_test_worker")
+    run_sql("REVOKE ALL ON django_pgqueue_celery_revocation FROM pgqueue_test_worker")
     try:
-        here("SET ROLE pgqueue_test_worker")
+        run_sql("SET ROLE pgqueue_test_worker")
         assert "lacks SELECT, INSERT, DELETE" in findings()[0]
 
-        here(f"RESET ROLE; {grant} pgqueue_test_worker; SET ROLE pgqueue_test_worker")
+        run_sql(f"RESET ROLE; {grant} pgqueue_test_worker; SET ROLE pgqueue_test_worker")
         assert findings() == []
         app.control.revoke("revoked")
     finally:
-        here("RESET ROLE")
+        run_sql("RESET ROLE")
 
     results = [tasks.note.apply_async([name], task_id=name) for name in ("revoked", "kept")]
     assert start_celery_worker("--burst", DATABASE_URL=worker_role.url).wait() == 0

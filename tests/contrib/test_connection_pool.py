@@ -12,7 +12,7 @@ from django_pgqueue.compat import task_backends
 from django_pgqueue.contrib.celery import outside_transaction
 from django_pgqueue.models import Job
 from django_pgqueue.testing import run_jobs
-from tests.support.helpers import here
+from tests.support.helpers import run_sql
 
 from .helpers import marks
 from .project import tasks
@@ -89,7 +89,7 @@ def test_short_lived_threads_share_a_pool_of_one(pooled, monkeypatch):
 @pytest.mark.parametrize("statement", ["SELECT 1 / 0", "SELECT pg_terminate_backend(pg_backend_pid())"])
 def test_a_failed_call_returns_its_connection(pooled, statement):
     with pytest.raises(DatabaseError):
-        sources.call_synchronously(lambda: here(statement), task_backends["default"])
+        sources.call_synchronously(lambda: run_sql(statement), task_backends["default"])
 
     assert pooled.connection is None
 
@@ -121,7 +121,7 @@ def test_without_autocommit_the_project_can_commit_the_call(pooled):
 
 
 def test_a_transaction_that_django_does_not_know_of_is_kept(pooled):
-    sources.call_synchronously(lambda: here("BEGIN"), task_backends["default"])
+    sources.call_synchronously(lambda: run_sql("BEGIN"), task_backends["default"])
 
     assert pooled.connection is not None
 

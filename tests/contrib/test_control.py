@@ -15,7 +15,7 @@ from django_pgqueue.contrib.celery import control, revocation
 from django_pgqueue.core.states import WAITING
 from django_pgqueue.models import Job, Worker
 from django_pgqueue.testing import run_jobs
-from tests.support.helpers import claim_one, enqueue, here, second_connection
+from tests.support.helpers import claim_one, enqueue, run_sql, second_connection
 
 from .helpers import TASKS, job_of, marks, recording, run_all
 from .project import tasks
@@ -396,15 +396,14 @@ def test_revoking_finds_repeated_ids_without_reading_the_backlog(app):
     from django_pgqueue.contrib.celery import conf, jobs
 
     def read_pages():
-        return here("SELECT sum(pg_stat_get_xact_blocks_fetched(oid)) FROM pg_class WHERE relname ~ 'pgqueue_job'")[0][
-            0
-        ]
+        query = "SELECT sum(pg_stat_get_xact_blocks_fetched(oid)) FROM pg_class WHERE relname ~ 'pgqueue_job'"
+        return run_sql(query)[0][0]
 
     for celery_id in ("same", "same", "same-", "sam"):
         tasks.add.apply_async([1, 2], task_id=celery_id)
     tasks.note.apply_async(["other task"], task_id="same")
     registry.find(f"celery:{TASKS}.now").enqueue_many([()] * 5_000, job_keys=map(str, range(5_000)))
-    here("ANALYZE django_pgqueue_job")
+    run_sql("ANALYZE django_pgqueue_job")
 
     before = read_pages()
     found = jobs.with_ids(["same"], conf.get_options(), "pending")

@@ -10,7 +10,7 @@ from django.db.migrations.executor import MigrationExecutor
 from django_pgqueue.contrib.celery.checks import check_settings
 from django_pgqueue.migrations._repair import repair
 from tests.support.catalog import catalog, definitions
-from tests.support.helpers import here
+from tests.support.helpers import run_sql
 
 pytestmark = [pytest.mark.system, pytest.mark.django_db]
 
@@ -31,7 +31,7 @@ def apply():
 
 def test_table_is_created_beside_the_job_table():
     before = definitions(connection)
-    here(f"DROP TABLE {TABLE}; CREATE SCHEMA front; SET LOCAL search_path = front, public")
+    run_sql(f"DROP TABLE {TABLE}; CREATE SCHEMA front; SET LOCAL search_path = front, public")
 
     apply()
 
@@ -40,7 +40,7 @@ def test_table_is_created_beside_the_job_table():
 
 def test_migration_succeeds_on_a_database_without_jobs(settings):
     exclude(settings, "django_pgqueue")
-    here("CREATE SCHEMA front; SET LOCAL search_path = front")
+    run_sql("CREATE SCHEMA front; SET LOCAL search_path = front")
 
     apply()
 
@@ -57,7 +57,7 @@ def test_router_that_excludes_the_table_from_the_jobs_database_is_reported(setti
 @pytest.mark.django_db(transaction=True)
 def test_missing_index_is_rebuilt():
     before = definitions(connection)
-    here(f"DROP INDEX {next(name for name in before if name.startswith(TABLE) and name.endswith('_like'))}")
+    run_sql(f"DROP INDEX {next(name for name in before if name.startswith(TABLE) and name.endswith('_like'))}")
 
     repair("default", verbosity=0)
 

@@ -22,7 +22,7 @@ from django_pgqueue.contrib.celery import outside_transaction
 from django_pgqueue.contrib.celery.messages import JSON, Message
 from django_pgqueue.models import Job
 from django_pgqueue.testing import run_jobs
-from tests.support.helpers import backend, here, second_connection, sql
+from tests.support.helpers import backend, run_sql, second_connection, sql
 from tests.support.monitoring import make_worker
 
 from .helpers import TASKS, job_of, marks
@@ -183,7 +183,7 @@ def test_the_text_of_a_custom_json_encoder_is_kept(app, arguments):
     message = Message("celery", body, JSON, "utf-8", {"id": "1", "task": "a"}, {"delivery_info": {}})
 
     args, kwargs, envelope = message.to_stored(app)
-    [(args,)] = here("SELECT %s::jsonb::text", [json.dumps(args)])
+    [(args,)] = run_sql("SELECT %s::jsonb::text", [json.dumps(args)])
 
     assert Message.from_stored(json.loads(args), kwargs, envelope).body == body
 
@@ -247,7 +247,7 @@ def test_async_code_can_send_a_task():
 def test_a_call_outside_the_transaction_survives_its_abort(app):
     with transaction.atomic():
         with pytest.raises(DatabaseError):
-            here("SELECT 1 / 0")
+            run_sql("SELECT 1 / 0")
         with pytest.raises(DatabaseError, match="aborted"):
             tasks.note.delay("refused")
         with outside_transaction():
@@ -350,7 +350,7 @@ def test_async_code_is_told_if_its_sync_thread_is_busy(monkeypatch):
 
 @commits
 def test_a_sender_reconnects_after_its_session_was_ended():
-    [(pid,)] = here("SELECT pg_backend_pid()")
+    [(pid,)] = run_sql("SELECT pg_backend_pid()")
     with second_connection() as other:
         sql(other, "SELECT pg_terminate_backend(%s, 10000)", [pid])
 
@@ -373,11 +373,11 @@ def test_waiting_for_an_uncommitted_call_raises_at_once():
 
 
 def test_a_queue_that_cannot_be_read_raises_a_connection_error_as_on_redis(app):
-    here("SET LOCAL search_path = nowhere")
+    run_sql("SET LOCAL search_path = nowhere")
 
     with app.connection() as broker, pytest.raises(ConnectionError, match="cannot be read"), transaction.atomic():
         broker.default_channel.client.llen("celery")
-    here("RESET search_path")
+    run_sql("RESET search_path")
 
 
 @pytest.mark.parametrize("queue", ["worker.celery.pidbox", "orders.reply.queue"])

@@ -9,7 +9,7 @@ import pytest
 from django.db import connection
 
 from django_pgqueue.models import Job
-from tests.support.helpers import here, job_trigger, wait_until
+from tests.support.helpers import job_trigger, run_sql, wait_until
 from tests.support.pooler import pgbouncer
 from tests.support.proxy import Proxy
 from tests.support.roles import worker_role as worker_role
@@ -31,7 +31,7 @@ def proxy():
 
 @pytest.mark.parametrize("assumes_role", [False, True])
 def test_a_start_needs_no_reset_and_leaves_no_trace(start_celery_worker, proxy, assumes_role):
-    here("INSERT INTO django_pgqueue_celery_revocation (stamp, value) VALUES ('', %s)", [ODD_ID])
+    run_sql("INSERT INTO django_pgqueue_celery_revocation (stamp, value) VALUES ('', %s)", [ODD_ID])
     for _ in range(5):
         tasks.note_session.delay()
     revoked = tasks.note_session.apply_async(task_id=ODD_ID)
@@ -88,11 +88,11 @@ IS_START = "NEW.metadata ? '_celery_started' AND NOT OLD.metadata ? '_celery_sta
 
 @contextmanager
 def changed(statement, undo):
-    here(statement)
+    run_sql(statement)
     try:
         yield
     finally:
-        here(undo)
+        run_sql(undo)
 
 
 @pytest.fixture
@@ -101,7 +101,7 @@ def count_starts(start_celery_worker, proxy):
 
     def run(url=proxy.url, revocations=REVOCATIONS, **environment):
         *_, revoked = [tasks.note.delay(note) for note in "abcde"]
-        here(f"INSERT INTO {revocations} (stamp, value) VALUES ('', %s)", [revoked.id])
+        run_sql(f"INSERT INTO {revocations} (stamp, value) VALUES ('', %s)", [revoked.id])
         with proxy.recording() as statements:
             assert start_celery_worker("--burst", DATABASE_URL=url, **environment).wait() == 0
         assert marks(made_by="") == [*"abcd"] and {*Job.objects.values_list("attempts", flat=True)} == {1}
@@ -162,7 +162,7 @@ def test_a_start_that_waits_for_the_server_is_interrupted(start_celery_worker):
         try:
             start_celery_worker("--grace=600")
             # The outcome of the interrupted attempt waits for the start's lock.
-            wait_until(lambda: here("SELECT pid FROM pg_locks WHERE NOT granted AND locktype = 'transactionid'"))
+            wait_until(lambda: run_sql("SELECT pid FROM pg_locks WHERE NOT granted AND locktype = 'transactionid'"))
         finally:
             lock.release()
         attempt = wait_until(job.failed_attempts.first)

@@ -5,7 +5,7 @@ import pytest
 from django_pgqueue.db import running
 from django_pgqueue.db.fence import FENCE_OF_ONE
 from django_pgqueue.models import Job
-from tests.support.helpers import claim_one, enqueue, here, row
+from tests.support.helpers import claim_one, enqueue, row, run_sql
 from tests.support.proxy import Proxy
 
 from .helpers import marks
@@ -15,7 +15,7 @@ pytestmark = pytest.mark.django_db(transaction=True)
 
 
 def test_it_has_the_fence():
-    [(source,)] = here("SELECT prosrc FROM pg_proc WHERE proname = 'pgqueue_celery_start'")
+    [(source,)] = run_sql("SELECT prosrc FROM pg_proc WHERE proname = 'pgqueue_celery_start'")
 
     assert "".join(FENCE_OF_ONE.replace("%(fence)s::text", "fence").split()) in "".join(source.split())
 
@@ -24,8 +24,8 @@ def test_it_has_the_fence():
 @pytest.mark.parametrize("exists", [True, False])
 def test_it_is_called_if_it_exists(start_celery_worker, request, exists):
     if not exists:
-        here("ALTER FUNCTION pgqueue_celery_start RENAME TO hidden")
-        request.addfinalizer(lambda: here("ALTER FUNCTION hidden RENAME TO pgqueue_celery_start"))
+        run_sql("ALTER FUNCTION pgqueue_celery_start RENAME TO hidden")
+        request.addfinalizer(lambda: run_sql("ALTER FUNCTION hidden RENAME TO pgqueue_celery_start"))
     for _ in range(4):
         tasks.note_session.delay()
 
@@ -42,14 +42,14 @@ def test_it_does_what_the_statement_does(is_last, obstacle):
     from django_pgqueue.contrib.celery.revocation import MAY_BE_REVOKED_SQL
     from django_pgqueue.contrib.celery.runner import START_SQL
 
-    here("INSERT INTO django_pgqueue_celery_revocation (stamp, value) VALUES ('', 'revoked')")
+    run_sql("INSERT INTO django_pgqueue_celery_revocation (stamp, value) VALUES ('', 'revoked')")
 
     def start(instead=None):
         job_id = enqueue(metadata='{"kept": 1}')
         sql, values = running.start_statement(claim_one().claim, {"added": 2}, is_last, MAY_BE_REVOKED_SQL)
         if obstacle == "lost":
             Job.objects.update(claimed_by="another worker")
-        rows = here(instead or sql, values | {"is_last": is_last, "values": ["other", str(obstacle)]})
+        rows = run_sql(instead or sql, values | {"is_last": is_last, "values": ["other", str(obstacle)]})
         return len(rows), row(job_id, "metadata", "max_attempts", "max_refunds")
 
     expected = start()

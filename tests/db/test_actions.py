@@ -41,10 +41,10 @@ from tests.support.helpers import (
     claim_one,
     database_alias,
     enqueue,
-    here,
     pausing,
     pid_of,
     row,
+    run_sql,
     second_connection,
     sql,
     wait_for_waiter,
@@ -605,7 +605,7 @@ def test_a_cancellation_is_not_announced_if_notifications_are_off(settings):
         sql(listener, f"LISTEN {CANCEL_CHANNEL}")
 
         Job.objects.cancel()
-        here(f"NOTIFY {CANCEL_CHANNEL}, 'the end'")
+        run_sql(f"NOTIFY {CANCEL_CHANNEL}, 'the end'")
 
         assert [each.payload for each in listener.notifies(timeout=PATIENCE_SECONDS, stop_after=1)] == ["the end"]
 

@@ -21,10 +21,10 @@ from tests.support.helpers import (
     claim_one,
     enqueue,
     enqueue_jobs,
-    here,
     make_due,
     pausing,
     row,
+    run_sql,
     second_connection,
     sql,
     worker_session,
@@ -280,7 +280,7 @@ def test_a_future_job_never_hides_a_due_one():
 def test_timestamp_beyond_the_datetime_range_does_not_stop_a_worker(timestamp):
     """PostgreSQL can store timestamps that a datetime cannot represent."""
     forever, due = enqueue(priority=1), enqueue()
-    here("UPDATE django_pgqueue_job SET available_at = %s WHERE id = %s", [timestamp, forever])
+    run_sql("UPDATE django_pgqueue_job SET available_at = %s WHERE id = %s", [timestamp, forever])
 
     ranges = claiming.scan_queues(connections["default"])
     claimed = Job.objects.claim("worker", 10)
@@ -293,7 +293,7 @@ def test_timestamp_beyond_the_datetime_range_does_not_stop_a_worker(timestamp):
 @pytest.mark.parametrize("timestamp", ["-infinity", "4713-01-01 BC", "0001-01-01"])
 def test_timestamp_before_the_datetime_range_is_due(timestamp):
     later, earliest = enqueue(), enqueue()
-    here("UPDATE django_pgqueue_job SET available_at = %s WHERE id = %s", [timestamp, earliest])
+    run_sql("UPDATE django_pgqueue_job SET available_at = %s WHERE id = %s", [timestamp, earliest])
 
     assert ids_of(Job.objects.claim("worker", 10)) == [earliest, later]
 
@@ -307,7 +307,7 @@ def test_job_with_started_at_beyond_the_datetime_range_runs(settings, column, ti
     """Also when the project's time zone is far from UTC."""
     settings.USE_TZ, settings.TIME_ZONE = False, "Pacific/Kiritimati" if year == 9999 else "Pacific/Samoa"
     enqueue(task_path="tests.support.app.tasks.tell_context", args="[]")
-    here(f"UPDATE django_pgqueue_job SET {column} = %s", [timestamp])
+    run_sql(f"UPDATE django_pgqueue_job SET {column} = %s", [timestamp])
 
     attempted = attempt.run(claim_one(), None)
 

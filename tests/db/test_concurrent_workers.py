@@ -22,10 +22,10 @@ from tests.support.helpers import (
     enqueue,
     enqueue_jobs,
     expire_lease,
-    here,
     new_job,
     pid_of,
     row,
+    run_sql,
     sql,
     wait_until,
     worker_session,
@@ -173,7 +173,7 @@ def test_worker_killed_before_commit_has_finalized_nothing():
         sql(dead, "BEGIN")
         finalize(dead, [Succeeded(claim)])
         backend = pid_of(dead)
-        here("SELECT pg_terminate_backend(%s)", [backend])
+        run_sql("SELECT pg_terminate_backend(%s)", [backend])
         with pytest.raises(psycopg.OperationalError):
             sql(dead, "COMMIT")
 

@@ -25,8 +25,8 @@ from tests.support.helpers import (
     database_alias,
     enqueue,
     enqueue_jobs,
-    here,
     row,
+    run_sql,
     sql,
     wait_for_lock_wait,
     wait_patiently,
@@ -100,7 +100,7 @@ class TestWithoutAResponse:
             proxy.blackhole(new=False)
             sql(connection, "SELECT 2")
 
-        here("UPDATE django_pgqueue_job SET priority = 7")  # waits if necessary
+        run_sql("UPDATE django_pgqueue_job SET priority = 7")  # waits if necessary
         assert row(job_id, "priority") == (7,)
 
     @pytest.mark.system
@@ -172,7 +172,7 @@ def without_autovacuum():
     """PostgreSQL compares the generic plan with earlier custom plans, so the statistics must not change."""
     with transaction.atomic():
         tables = ", ".join(name for name in connections["default"].introspection.table_names() if "pgqueue" in name)
-        here(f"LOCK TABLE {tables} IN SHARE UPDATE EXCLUSIVE MODE")
+        run_sql(f"LOCK TABLE {tables} IN SHARE UPDATE EXCLUSIVE MODE")
         yield
 
 
@@ -219,7 +219,7 @@ class TestPrepared:
         names = [f"queue {number}" for number in range(count)]
         for name in names:
             enqueue_jobs(20_000 // count, queue_name=name)
-        here("ANALYZE django_pgqueue_job")
+        run_sql("ANALYZE django_pgqueue_job")
 
         with worker_session() as session, without_autovacuum():
             ranges = [

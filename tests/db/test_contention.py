@@ -52,11 +52,11 @@ from tests.support.helpers import (
     claim_jobs,
     enqueue_jobs,
     expire_lease,
-    here,
     job_trigger,
     new_job,
     pid_of,
     row,
+    run_sql,
     second_connection,
     sql,
     wait_for_waiter,
@@ -269,7 +269,7 @@ def test_locked_row_affects_only_that_row(name):
     with worker_session() as holder, worker_session() as worker, short_timeouts(worker):
         for status in operation.statuses:
             for holder_name, hold_it in holders_of(status):
-                here("DELETE FROM django_pgqueue_jobattempt; DELETE FROM django_pgqueue_job")
+                run_sql("DELETE FROM django_pgqueue_jobattempt; DELETE FROM django_pgqueue_job")
                 held = jobs_in(status, 1)
                 sql(holder.connection, "BEGIN")
                 assert len(hold_it(holder.connection, held)) == 1, holder_name
@@ -483,17 +483,17 @@ def test_single_action_raises_job_busy_while_the_table_is_locked():
     """NOWAIT covers only row locks. The caller's lock_timeout, here 45 s, is restored afterwards."""
     job = Job.objects.get(pk=jobs_in("pending", 1)[0].job_id)
     with second_connection() as migration, transaction.atomic():
-        limit = here("SHOW lock_timeout")
+        limit = run_sql("SHOW lock_timeout")
         sql(migration, "BEGIN")
         sql(migration, "LOCK TABLE django_pgqueue_job IN ACCESS EXCLUSIVE MODE")
         with pytest.raises(JobBusy):
             job.hold()
-        still_locked = here("SELECT count(*) FROM pg_locks WHERE mode = 'AccessExclusiveLock' AND granted")
+        still_locked = run_sql("SELECT count(*) FROM pg_locks WHERE mode = 'AccessExclusiveLock' AND granted")
         sql(migration, "ROLLBACK")
 
         assert job.hold()
         assert not job.hold()
-        assert here("SHOW lock_timeout") == limit
+        assert run_sql("SHOW lock_timeout") == limit
     assert still_locked != [(0,)]
 
 

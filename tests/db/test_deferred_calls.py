@@ -21,14 +21,14 @@ from tests.support.helpers import (
     claim_one,
     database_alias,
     enqueue,
-    here,
     pid_of,
     row,
+    run_sql,
     second_connection,
     sql,
     wait_for_waiter,
 )
-from tests.support.limits import ERROR, admit, end, make_checks_due
+from tests.support.limits import ERROR, admit, finish_job, make_checks_due
 from tests.support.rows import HOUR, ago, insert, locked, unchanged, update, without_triggers
 from tests.support.workers import barrier, wait_for_mark
 
@@ -64,7 +64,7 @@ def test_the_last_call_is_enqueued_when_the_job_ends(running, action):
 
 
 def test_a_call_waits_for_the_retry_of_the_job(running):
-    end(running, Retried, 0, ERROR)
+    finish_job(running, Retried, 0, ERROR)
 
     price.enqueue(2)
 
@@ -76,7 +76,7 @@ def test_keep_still_drops_the_call():
     claim = claim_one().claim
 
     receipt.enqueue(2)
-    end(claim)
+    finish_job(claim)
 
     assert ran() == []
 
@@ -113,7 +113,7 @@ def test_max_delay_counts_from_the_first_deferred_call():
     admit()
     assert DeferredCall.objects.count() == 2  # the first and the last
 
-    end(claim)
+    finish_job(claim)
 
     assert Job.objects.values_list("args", "available_at").get(status="blocked") == (
         [5],
@@ -123,7 +123,7 @@ def test_max_delay_counts_from_the_first_deferred_call():
 
 def test_a_later_call_that_replaces_the_job_supersedes_a_deferred_one(running):
     price.enqueue(2)
-    end(running, Released)
+    finish_job(running, Released)
 
     price.enqueue(3)
 
@@ -147,7 +147,7 @@ def test_deferred_call_is_ordered_before_later_jobs():
     for task, version in ((step, 2), (put, 3), (step, 4)):
         task.enqueue(version)
 
-    end(claim)
+    finish_job(claim)
 
     assert ran() == [2, 3, 4]
 
@@ -171,7 +171,7 @@ def test_a_call_that_is_rolled_back_is_not_enqueued(running):
         price.enqueue(3)
         transaction.set_rollback(True)
 
-    end(running)
+    finish_job(running)
 
     assert ran() == [2]
 
@@ -241,13 +241,13 @@ def test_a_worker_does_not_wait_for_a_caller_that_is_taking_the_key(running):
 
 def test_a_job_ends_even_if_the_database_refuses_its_deferred_call(running):
     price.enqueue(2)
-    here("ALTER TABLE django_pgqueue_job ADD CONSTRAINT not_two CHECK (args <> '[2]')")
+    run_sql("ALTER TABLE django_pgqueue_job ADD CONSTRAINT not_two CHECK (args <> '[2]')")
     try:
-        end(running)
+        finish_job(running)
         with transaction.atomic():
             assert "not_two" in str(admission.admit(connection).refused)
     finally:
-        here("ALTER TABLE django_pgqueue_job DROP CONSTRAINT not_two")
+        run_sql("ALTER TABLE django_pgqueue_job DROP CONSTRAINT not_two")
 
     make_checks_due()
     assert (row(running.job_id, "status"), ran()) == (("done",), [2])
@@ -276,7 +276,7 @@ def test_requeueing_dead_letters_of_one_key_picks_the_call_that_counts(monkeypat
     monkeypatch.setattr(querysets, "BATCH_ROWS", 2)
     for each in (1, 2, 3):
         task.enqueue(each)
-        end(claim_one().claim, Failed, ERROR)
+        finish_job(claim_one().claim, Failed, ERROR)
     if is_old:
         Job.objects.update(if_exists=None)
 
@@ -306,7 +306,7 @@ def resolve(call_id):
 
 
 def finish(job_id):
-    end(Claim(job_id, 1))
+    finish_job(Claim(job_id, 1))
 
 
 @pytest.fixture

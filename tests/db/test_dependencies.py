@@ -27,7 +27,7 @@ from django_pgqueue.models.dependencies import (
 from django_pgqueue.testing import run_jobs
 from tests.support.app import option_tasks as tasks
 from tests.support.app.models import Mark
-from tests.support.helpers import InThread, actor, backend, claim_one, expire_lease, here, row, sql
+from tests.support.helpers import InThread, actor, backend, claim_one, expire_lease, row, run_sql, sql
 from tests.support.limits import ONE, member
 from tests.support.rows import HOUR, ago, from_now, insert, unchanged, unlocked_ids, update, without_triggers
 
@@ -443,7 +443,7 @@ class TestManyDependencies:
 
 def counted(statistic, name):
     """Return a statistic of the table or index *name* for the test's transaction."""
-    return here(f"SELECT pg_stat_get_xact_{statistic}(%s::regclass)", [name])[0][0]
+    return run_sql(f"SELECT pg_stat_get_xact_{statistic}(%s::regclass)", [name])[0][0]
 
 
 class TestCost:
@@ -451,13 +451,13 @@ class TestCost:
     def one_batch(self, monkeypatch):
         """Return a function that runs one batch of checks."""
         monkeypatch.setattr(checks, "MAX_SECONDS", -1)
-        here(PLANNER_SETTINGS_SQL)
+        run_sql(PLANNER_SETTINGS_SQL)
         return lambda: admission.admit(connection)
 
     def test_a_fan_out_does_not_scan_the_table_that_it_fills(self):
         dependency = tasks.step.enqueue()
         after(dependency)
-        here("ANALYZE django_pgqueue_jobdependency")
+        run_sql("ANALYZE django_pgqueue_jobdependency")
         before = counted("numscans", "django_pgqueue_jobdependency")
 
         tasks.step.using(depends_on=dependency).enqueue_many([[]] * 200)
@@ -499,7 +499,7 @@ class TestCost:
         pairs = [(each, first) if shape == "fan-out" else (first, each) for each in others]
         JobDependency.objects.bulk_create([JobDependency(job_id=job, depends_on_id=on) for job, on in pairs])
         check()
-        here("ANALYZE django_pgqueue_jobdependency")
+        run_sql("ANALYZE django_pgqueue_jobdependency")
         result = after(dependency := tasks.step.enqueue())
         indexes = ("pgqueue_dependency", "pgqueue_dependency_reverse")
         before = sum(counted("tuples_returned", index) for index in indexes)
@@ -516,7 +516,7 @@ class TestCost:
         for index, to in enumerate(["cancelled", "failed", "done"]):
             finish(ids[300 * index : 300 * (index + 1)], to)
         tasks.step.using(depends_on=ids[299]).enqueue_many([[]] * 300)
-        here("ANALYZE django_pgqueue_job, django_pgqueue_jobdependency")
+        run_sql("ANALYZE django_pgqueue_job, django_pgqueue_jobdependency")
         reports.stuck(connection, 2)  # marks the index entries of earlier tests as dead
         indexes = ("django_pgqueue_job_pkey", "pgqueue_job_aside", "pgqueue_job_off_line", "pgqueue_dependency_reverse")
         before = sum(counted("tuples_returned", index) for index in indexes)
@@ -642,7 +642,7 @@ def test_a_row_that_the_database_refuses_delays_no_other():
     dependency = tasks.step.enqueue()
     refused, free = after(dependency), after(dependency)
     finish([dependency.id])
-    here(f"ALTER TABLE django_pgqueue_job ADD CHECK (id <> {refused.id} OR status = 'blocked')")
+    run_sql(f"ALTER TABLE django_pgqueue_job ADD CHECK (id <> {refused.id} OR status = 'blocked')")
 
     result = admission.admit(connection, isolate_errors=True)
 
@@ -766,7 +766,7 @@ def test_changes_that_no_job_waits_for_request_no_check():
 
     finish([failed, unwatched], "cancelled")
     Job.objects.filter(pk=failed).delete()
-    here("INSERT INTO django_pgqueue_jobdependency (job_id, depends_on_id) SELECT 1, 1 WHERE false")
+    run_sql("INSERT INTO django_pgqueue_jobdependency (job_id, depends_on_id) SELECT 1, 1 WHERE false")
 
     assert (requested(), LaneCall.objects.count()) == ([], 0)
 
@@ -776,7 +776,7 @@ def test_earlier_releases_keep_only_the_dependencies_of_unfinished_jobs():
     dependent(needed)
     dependent(free, status="done")
 
-    assert here("SELECT pgqueue_needed_jobs(%s::bigint[])", [[needed, free]]) == [([needed],)]
+    assert run_sql("SELECT pgqueue_needed_jobs(%s::bigint[])", [[needed, free]]) == [([needed],)]
 
 
 @pytest.mark.django_db(transaction=True)

@@ -14,7 +14,7 @@ from django_pgqueue.models.querysets import Changed
 from django_pgqueue.testing import run_jobs
 from tests.support.app import action_tasks as tasks
 from tests.support.helpers import backend, claim_one, second_connection, sql
-from tests.support.limits import ERROR, end, run_next
+from tests.support.limits import ERROR, finish_job, run_next
 
 pytestmark = pytest.mark.django_db
 
@@ -40,7 +40,7 @@ def run():
 
 def test_an_argument_is_changed_by_name_and_the_old_call_is_kept():
     tasks.charge.enqueue(123, 5, details="x")
-    end(claim_one().claim, Failed, ERROR)
+    finish_job(claim_one().claim, Failed, ERROR)
     job = Job.objects.get()
     assert job.arguments == {"order_id": 123, "amount": 5, "details": "x"}
 
@@ -270,14 +270,14 @@ def test_one_of_the_jobs_that_get_the_same_key_is_requeued(task, note):
 
 def test_a_job_that_changes_its_order_frees_the_old_one_and_waits_in_the_new_one():
     wrong, behind = (int(tasks.transfer.enqueue("a").id) for _ in range(2))
-    end(claim_one().claim, Failed, ERROR)
+    finish_job(claim_one().claim, Failed, ERROR)
     tasks.transfer.enqueue("b")
     running = claim_one()
 
     Job.objects.get(pk=wrong).edit_and_requeue({"account": "b"})
 
     assert [job.id for job in Job.objects.claim("worker", 10)] == [behind]
-    end(running.claim)
+    finish_job(running.claim)
     assert run_next() == wrong
 
 
@@ -290,13 +290,13 @@ def test_an_edited_job_still_waits_for_its_dependencies(host, lane):
     job.edit_and_requeue({"host": host})
 
     assert Job.objects.claim("worker") == []
-    end(running.claim)
+    finish_job(running.claim)
     assert (run_next(), fresh(job).lane) == (job.pk, lane)
 
 
 def test_a_job_that_stopped_its_order_runs_first():
     wrong = int(tasks.transfer.enqueue("a").id)
-    end(claim_one().claim, Failed, ERROR)
+    finish_job(claim_one().claim, Failed, ERROR)
     tasks.transfer.using(priority=5).enqueue("a")
 
     Job.objects.get(pk=wrong).edit_and_requeue({"note": "fixed"})

@@ -30,11 +30,11 @@ from tests.support.helpers import (
     database_alias,
     enqueue,
     fall_asleep,
-    here,
     make_due,
     new_job,
     pid_of,
     row,
+    run_sql,
     second_connection,
     sql,
     wait_for_waiter,
@@ -119,7 +119,7 @@ def test_a_rolled_back_savepoint_takes_its_jobs_with_it_and_no_others():
 def test_database_error_after_the_enqueue_rolls_the_job_back():
     with pytest.raises(DatabaseError), transaction.atomic():
         place_order(1)
-        here("SELECT 1/0")
+        run_sql("SELECT 1/0")
 
     assert (Mark.objects.count(), Job.objects.count()) == (0, 0)
 
@@ -219,7 +219,7 @@ def test_without_the_option_the_router_decides_which_database_has_the_jobs(setti
 @committing
 def test_search_path_selects_the_schema(settings):
     settings.TASKS = {"default": backend(DATABASE="in_schema")}
-    here("CREATE SCHEMA app_schema")
+    run_sql("CREATE SCHEMA app_schema")
     try:
         with database_alias("in_schema", options="-c search_path=app_schema") as in_schema:
             executor = MigrationExecutor(in_schema)
@@ -229,11 +229,11 @@ def test_search_path_selects_the_schema(settings):
             ran = run_jobs()
 
             assert [(each.id, each.return_value) for each in ran] == list(zip(ids, [3, 7], strict=True))
-            assert here("SELECT count(*) FROM app_schema.django_pgqueue_job WHERE status = 'done'") == [(2,)]
-            assert here("SELECT count(*) FROM public.django_pgqueue_job") == [(0,)]
+            assert run_sql("SELECT count(*) FROM app_schema.django_pgqueue_job WHERE status = 'done'") == [(2,)]
+            assert run_sql("SELECT count(*) FROM public.django_pgqueue_job") == [(0,)]
             MigrationExecutor(in_schema).migrate([("django_pgqueue", None)])
     finally:
-        here("SET client_min_messages = warning; DROP SCHEMA app_schema CASCADE; RESET client_min_messages")
+        run_sql("SET client_min_messages = warning; DROP SCHEMA app_schema CASCADE; RESET client_min_messages")
 
 
 # ---- validation
@@ -309,11 +309,11 @@ def test_validation_cache_distinguishes_many_tasks(db, monkeypatch):
 def test_a_job_is_a_row_that_plain_sql_can_read(db):
     result = tasks.send_receipt.enqueue(123)
 
-    [call] = here(
+    [call] = run_sql(
         "SELECT id::text, backend, queue_name, task_path, args, kwargs, priority, max_attempts"
         "  FROM django_pgqueue_job WHERE args->>0 = '123'"
     )
-    [progress] = here(
+    [progress] = run_sql(
         "SELECT status, attempts, claim_version, claimed_by, claimed_at, lease_until, last_error, started_at,"
         "       finished_at"
         "  FROM django_pgqueue_job"
@@ -326,7 +326,7 @@ def test_a_job_is_a_row_that_plain_sql_can_read(db):
 def test_timestamps_use_the_clock_not_the_transaction_start(db):
     result = tasks.add.enqueue(1, 2)
 
-    [(created, available, began)] = here("SELECT created_at, available_at, now() FROM django_pgqueue_job")
+    [(created, available, began)] = run_sql("SELECT created_at, available_at, now() FROM django_pgqueue_job")
 
     assert began < available <= created
     assert result.enqueued_at == created
@@ -474,7 +474,7 @@ def test_run_after_is_stored_exactly(db):
 def test_run_after_in_the_past_means_now(db, past):
     result = tasks.add.using(run_after=timezone.now() - past).enqueue(1, 2)
     many = tasks.add.using(run_after=timezone.now() - past).enqueue_many([[1, 2]])
-    since = here("SELECT now()")[0][0]
+    since = run_sql("SELECT now()")[0][0]
 
     assert all(row(job_id, "available_at")[0] >= since for job_id in (result.id, *many))
     assert [each.id for each in run_jobs()] == [result.id, *map(str, many)]
@@ -494,7 +494,7 @@ def test_latest_run_after_is_readable_in_every_time_zone(admin, settings, time_z
 def test_out_of_range_timestamp_does_not_break_the_admin(admin, settings):
     settings.TIME_ZONE = "Europe/Berlin"
     job_id = enqueue()
-    here("UPDATE django_pgqueue_job SET available_at = '9999-12-31 23:59:59+00'")
+    run_sql("UPDATE django_pgqueue_job SET available_at = '9999-12-31 23:59:59+00'")
 
     assert admin.get("/admin/django_pgqueue/job/?status=pending").status_code == 200
     assert admin.get(f"/admin/django_pgqueue/job/{job_id}/change/").status_code == 200
@@ -505,7 +505,7 @@ def test_a_retry_waits_in_the_same_column_as_a_delay(db):
 
     run_jobs()
 
-    [(status, wait)] = here("SELECT status, available_at - clock_timestamp() FROM django_pgqueue_job")
+    [(status, wait)] = run_sql("SELECT status, available_at - clock_timestamp() FROM django_pgqueue_job")
     assert status == "pending"
     assert timedelta(0) < wait <= timedelta(seconds=18)
     assert run_jobs() == []
@@ -528,7 +528,7 @@ def test_naive_run_after_is_local_time_without_use_tz(db, naive_times):
     ran = run_jobs()
 
     assert [each.id for each in ran] == [due.id]
-    assert here(
+    assert run_sql(
         "SELECT round(extract(epoch FROM available_at - created_at) / 60) FROM django_pgqueue_job WHERE id = %s",
         [waiting.id],
     ) == [(60,)]
@@ -679,7 +679,7 @@ def test_twenty_thousand_jobs_are_enqueued_in_order(settings, server_side_bindin
     with database_alias("bound", server_side_binding=server_side_binding):
         ids = tasks.echo.enqueue_many([n] for n in range(20_000))
 
-    stored = here("SELECT id, (args->>0)::int FROM django_pgqueue_job ORDER BY id")
+    stored = run_sql("SELECT id, (args->>0)::int FROM django_pgqueue_job ORDER BY id")
     assert stored == list(zip(ids, range(20_000), strict=True))
 
 
@@ -698,18 +698,18 @@ def test_server_side_binding_makes_no_difference(settings):
 
 @committing
 def test_many_jobs_are_inserted_all_or_none_even_in_several_statements():
-    here(
+    run_sql(
         "CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS "
         f"$$BEGIN IF NEW.args->>0 = '{BULK_ROWS + 1}' THEN RAISE 'refused'; END IF; RETURN NEW; END$$"
     )
-    here("CREATE TRIGGER refuse BEFORE INSERT ON django_pgqueue_job FOR EACH ROW EXECUTE FUNCTION refuse()")
+    run_sql("CREATE TRIGGER refuse BEFORE INSERT ON django_pgqueue_job FOR EACH ROW EXECUTE FUNCTION refuse()")
     try:
         with pytest.raises(DatabaseError, match="refused"):
             tasks.echo.enqueue_many([n] for n in range(BULK_ROWS + 2))
 
         assert Job.objects.count() == 0
     finally:
-        here("DROP FUNCTION refuse CASCADE")
+        run_sql("DROP FUNCTION refuse CASCADE")
 
 
 # ---- the notification
@@ -728,7 +728,7 @@ def test_transaction_notifies_once_per_queue_with_only_its_name():
         with pytest.raises(Change), transaction.atomic():
             tasks.add.using(queue_name="slow").enqueue(1, 2)
             raise Change
-        here("SELECT pg_notify(%s, 'the end')", [CHANNEL])
+        run_sql("SELECT pg_notify(%s, 'the end')", [CHANNEL])
 
         heard = []
         for notification in listener.connection.notifies(timeout=PATIENCE_SECONDS):
@@ -746,7 +746,7 @@ def test_transaction_notifies_once_per_queue_with_only_its_name():
 def enqueue_key(request):
     if request.param == "python":
         return lambda: enqueue(job_key="k")
-    return lambda: here("SELECT pgqueue_enqueue(%s, job_key => 'k')", [new_job().task_path])[0][0]
+    return lambda: run_sql("SELECT pgqueue_enqueue(%s, job_key => 'k')", [new_job().task_path])[0][0]
 
 
 @pytest.mark.parametrize("has_expired", [False, True])

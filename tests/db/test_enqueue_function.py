@@ -14,7 +14,7 @@ from django_pgqueue.models import Effect, Job
 from django_pgqueue.testing import run_jobs
 from tests.support.app import option_tasks as tasks
 from tests.support.documents import DOCS, blocks, code, column
-from tests.support.helpers import InThread, actor, fall_asleep, here, sql, wait_for_waiter, wait_patiently
+from tests.support.helpers import InThread, actor, fall_asleep, run_sql, sql, wait_for_waiter, wait_patiently
 from tests.support.workers import wait_for_status
 
 pytestmark = pytest.mark.django_db
@@ -31,7 +31,7 @@ def call(**given):
 
 
 def enqueue(**given):
-    return here(*call(**given))[0][0]
+    return run_sql(*call(**given))[0][0]
 
 
 def nested(depth):
@@ -48,7 +48,7 @@ def test_the_row_is_the_one_that_python_writes(options):
 
     def pop(job_id):
         ignored = ["id", "created_at", *([] if options else ["available_at"])]
-        return here(
+        return run_sql(
             "DELETE FROM django_pgqueue_job AS j WHERE id = %s RETURNING to_jsonb(j) - %s::text[]", [job_id, ignored]
         )
 
@@ -58,7 +58,7 @@ def test_the_row_is_the_one_that_python_writes(options):
 
 
 def test_the_documented_defaults_are_the_real_ones():
-    [(signature,)] = here("SELECT pg_get_function_arguments('pgqueue_enqueue'::regproc)")
+    [(signature,)] = run_sql("SELECT pg_get_function_arguments('pgqueue_enqueue'::regproc)")
     real = {each.split()[0]: each.partition(" DEFAULT ")[2].partition("::")[0] for each in signature.split(", ")}
 
     assert {
@@ -109,9 +109,9 @@ def test_a_live_job_keeps_its_key_unless_it_has_expired():
 
 
 def test_the_function_finds_its_table_without_a_search_path():
-    here("SET LOCAL search_path = ''")
-    [(job_id,)] = here("SELECT public.pgqueue_enqueue(%s)", [PATH])
-    here("RESET search_path")
+    run_sql("SET LOCAL search_path = ''")
+    [(job_id,)] = run_sql("SELECT public.pgqueue_enqueue(%s)", [PATH])
+    run_sql("RESET search_path")
 
     assert Job.objects.get().pk == job_id
 
@@ -121,21 +121,21 @@ class TestTransactions:
     @pytest.fixture
     def role(self):
         name = f"producer_{uuid4().hex}"
-        here(f"CREATE ROLE {name}; GRANT USAGE ON SCHEMA public TO {name}")
+        run_sql(f"CREATE ROLE {name}; GRANT USAGE ON SCHEMA public TO {name}")
         yield name
-        here("DROP TABLE IF EXISTS payment; DROP FUNCTION IF EXISTS payment_received")
-        here(f"DROP OWNED BY {name}; DROP ROLE {name}")
+        run_sql("DROP TABLE IF EXISTS payment; DROP FUNCTION IF EXISTS payment_received")
+        run_sql(f"DROP OWNED BY {name}; DROP ROLE {name}")
 
     def test_a_trigger_enqueues_as_an_ordinary_role_and_rolls_back(self, role):
-        here(blocks(PAGE, "sql")[1].text)
-        here(f"GRANT INSERT ON payment TO {role}")
+        run_sql(blocks(PAGE, "sql")[1].text)
+        run_sql(f"GRANT INSERT ON payment TO {role}")
         with actor() as worker, actor() as producer:
             sql(worker, f"LISTEN {CHANNEL}")
             fall_asleep(worker)
             sql(producer, f"SET ROLE {role}")
             with pytest.raises(psycopg.errors.InsufficientPrivilege, match="django_pgqueue_job"):
                 sql(producer, "INSERT INTO payment VALUES (1)")
-            here(f"GRANT INSERT, SELECT ON django_pgqueue_job TO {role}")
+            run_sql(f"GRANT INSERT, SELECT ON django_pgqueue_job TO {role}")
 
             with producer.transaction(force_rollback=True):
                 sql(producer, "INSERT INTO payment VALUES (2)")
@@ -186,10 +186,10 @@ def test_keyed_calls_read_rows_in_proportion_to_their_number():
     SELECT sum(pg_stat_get_xact_tuples_returned(oid)) FROM pg_class
      WHERE relname ~ '^(django_pgqueue_job(_pkey)?$|pgqueue_job_)'
     """
-    here(calls, ["old", 30])
-    here("ANALYZE django_pgqueue_job")
-    [(before,)] = here(read)
+    run_sql(calls, ["old", 30])
+    run_sql("ANALYZE django_pgqueue_job")
+    [(before,)] = run_sql(read)
 
-    here(calls, ["new", 600])
+    run_sql(calls, ["new", 600])
 
-    assert here(read)[0][0] - before < 5 * 600
+    assert run_sql(read)[0][0] - before < 5 * 600

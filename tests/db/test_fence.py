@@ -30,7 +30,7 @@ from django_pgqueue.worker.maintenance.heartbeat import Heartbeat
 from django_pgqueue.worker.maintenance.session import MaintenanceSession
 from tests.support.app import tasks
 from tests.support.app.models import Mark
-from tests.support.helpers import claim_jobs, claim_one, enqueue, enqueue_jobs, here, row, worker_config
+from tests.support.helpers import claim_jobs, claim_one, enqueue, enqueue_jobs, row, run_sql, worker_config
 from tests.support.rows import HOUR, ago, insert, unchanged, update
 from tests.support.stand_ins import FakeChild
 
@@ -199,7 +199,7 @@ def test_a_job_that_reappears_behind_the_scan_cursor_is_claimed(make_driver):
     driver.finish_all()
     driver.run_until(lambda: not driver.claims_in_flight)
 
-    here(
+    run_sql(
         "UPDATE django_pgqueue_job SET status = 'pending', finished_at = NULL, claim_version = 0,"
         " available_at = now() - interval '1 hour' WHERE id = %s",
         [first],

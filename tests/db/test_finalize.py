@@ -42,12 +42,12 @@ from tests.support.helpers import (
     enqueue,
     enqueue_jobs,
     expire_lease,
-    here,
     job_trigger,
     make_due,
     pausing,
     pid_of,
     row,
+    run_sql,
     second_connection,
     sql,
     wait_for_waiter,
@@ -69,11 +69,11 @@ def a_claim(owner="worker", **changes):
 
 def snapshot(job_id):
     """Return all columns of a job, and its attempts."""
-    return (*here("SELECT job.* FROM django_pgqueue_job AS job WHERE id = %s", [job_id]), *attempts_of(job_id))
+    return (*run_sql("SELECT job.* FROM django_pgqueue_job AS job WHERE id = %s", [job_id]), *attempts_of(job_id))
 
 
 def attempts_of(job_id):
-    return here("SELECT a.* FROM django_pgqueue_jobattempt AS a WHERE job_id = %s ORDER BY id", [job_id])
+    return run_sql("SELECT a.* FROM django_pgqueue_jobattempt AS a WHERE job_id = %s ORDER BY id", [job_id])
 
 
 def finalize_as_a_worker(session, outcomes):
@@ -135,7 +135,7 @@ def test_result_round_trips(any_finalize, value):
     result = any_finalize([Succeeded(claim, json.dumps(value))])
 
     assert result.finalized == [Succeeded(claim, json.dumps(value))]
-    [(stored,)] = here("SELECT return_value::text FROM django_pgqueue_job")
+    [(stored,)] = run_sql("SELECT return_value::text FROM django_pgqueue_job")
     assert json.loads(stored) == value
 
 
@@ -488,7 +488,7 @@ def test_many_outcomes_of_one_kind_are_all_written(kind, count):
     assert Job.objects.filter(status=status).count() == count
     assert JobAttempt.objects.count() == (count if KINDS[kind] in ("retry", "fail", "interrupt") else 0)
     if KINDS[kind] == "result":
-        assert here("SELECT count(*) FROM django_pgqueue_job WHERE return_value = to_jsonb(id)") == [(count,)]
+        assert run_sql("SELECT count(*) FROM django_pgqueue_job WHERE return_value = to_jsonb(id)") == [(count,)]
 
 
 # ---- lost
@@ -758,11 +758,11 @@ def test_manager_waits_for_a_locked_row_and_reports_a_lock_timeout_as_busy():
     with second_connection() as admin, transaction.atomic():
         sql(admin, "BEGIN")
         sql(admin, "SELECT 1 FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [claim.job_id])
-        here("SET LOCAL lock_timeout = '1ms'")
+        run_sql("SET LOCAL lock_timeout = '1ms'")
 
         result = Job.objects.settle([Succeeded(claim), Succeeded(other)])
 
-        assert here("SELECT 1") == [(1,)]
+        assert run_sql("SELECT 1") == [(1,)]
     assert (result.finalized, result.busy, result.lost) == ([Succeeded(other)], [Succeeded(claim)], [])
     assert row(other.job_id, "status") == ("done",)
 

@@ -10,7 +10,7 @@ from django_pgqueue.models import Job
 from django_pgqueue.testing import advance_time, run_jobs
 from tests.support.app.action_tasks import crawl, step, transfer, unique
 from tests.support.helpers import claim_one, make_due, row, wait_until
-from tests.support.limits import ERROR, end
+from tests.support.limits import ERROR, finish_job
 from tests.support.rows import HOUR, add_attempts, ago, from_now, insert
 
 pytestmark = pytest.mark.django_db
@@ -72,7 +72,7 @@ def test_a_snooze_is_kept_but_a_backoff_is_not(restore, outcomes):
     result = unique.enqueue(1)
     for outcome in outcomes.split():
         make_due(result.id)
-        end(claim_one().claim, *((Retried, HOUR, ERROR) if outcome == "retry" else (Snoozed, HOUR)))
+        finish_job(claim_one().claim, *((Retried, HOUR, ERROR) if outcome == "retry" else (Snoozed, HOUR)))
     add_attempts(insert("failed"), 1)  # those of other jobs don't count
 
     restore(cancelled(result))

@@ -8,7 +8,7 @@ from django_pgqueue.db import deferred_calls, schedules
 from django_pgqueue.db.base import PLANNER_SETTINGS_SQL
 from django_pgqueue.models import DeferredCall, Job, Schedule
 from tests.support.app.action_tasks import unique
-from tests.support.helpers import here
+from tests.support.helpers import run_sql
 from tests.support.rows import ago, insert, update
 
 pytestmark = [pytest.mark.django_db, pytest.mark.system]
@@ -48,25 +48,25 @@ STATISTICS = {
 
 
 def fill(count, status, key):
-    here(FILL_SQL, {"task": TASK, "count": count, "status": status, "key": key})
+    run_sql(FILL_SQL, {"task": TASK, "count": count, "status": status, "key": key})
 
 
 @pytest.fixture(params=STATISTICS)
 def holder(request):
     """The id of the job with the key ``order:0``, which waits behind a backlog that has not been analyzed."""
-    here("TRUNCATE django_pgqueue_job CASCADE")  # so that the rollback also restores the sizes that ANALYZE stores
+    run_sql("TRUNCATE django_pgqueue_job CASCADE")  # so that the rollback also restores the sizes that ANALYZE stores
     for jobs in STATISTICS[request.param]:
         fill(*jobs)
-        here("ANALYZE django_pgqueue_job")
+        run_sql("ANALYZE django_pgqueue_job")
     Job.objects.filter(job_key="order:0").cancel()
     fill(BACKLOG, "pending", "order:%s")
     return int(unique.enqueue(0).id)
 
 
 def rows_read_by(action):
-    [(before,)] = here(ROWS_READ_SQL)
+    [(before,)] = run_sql(ROWS_READ_SQL)
     action()
-    return here(ROWS_READ_SQL)[0][0] - before
+    return run_sql(ROWS_READ_SQL)[0][0] - before
 
 
 def assert_few_rows_are_read(**actions):
@@ -83,14 +83,14 @@ def test_enqueuing_a_duplicate(holder):
         dependent=lambda: unique.using(depends_on=[dependency]).enqueue(0),
         replace=lambda: unique.using(if_exists="replace").enqueue(0),
         debounce=lambda: unique.using(if_exists="debounce", delay=5, max_delay=9).enqueue(0),
-        sql=lambda: here("SELECT pgqueue_enqueue(%s, job_key => 'order:0')", [TASK]),
+        sql=lambda: run_sql("SELECT pgqueue_enqueue(%s, job_key => 'order:0')", [TASK]),
     )
 
 
 def test_the_cached_plan_of_the_sql_function(holder):
-    here("SET LOCAL plan_cache_mode = force_generic_plan")
+    run_sql("SET LOCAL plan_cache_mode = force_generic_plan")
 
-    assert_few_rows_are_read(sql=lambda: here("SELECT pgqueue_enqueue(%s, job_key => 'order:0')", [TASK]))
+    assert_few_rows_are_read(sql=lambda: run_sql("SELECT pgqueue_enqueue(%s, job_key => 'order:0')", [TASK]))
 
 
 def test_taking_the_key_of_an_expired_job(holder):
@@ -102,7 +102,7 @@ def test_taking_the_key_of_an_expired_job(holder):
 def test_a_deferred_call(holder):
     update(holder, started_at=ago(1))
     assert_few_rows_are_read(defer=lambda: unique.using(if_exists="replace").enqueue(0))
-    here(PLANNER_SETTINGS_SQL)  # the rest runs in a worker
+    run_sql(PLANNER_SETTINGS_SQL)  # the rest runs in a worker
 
     assert_few_rows_are_read(
         resolve=lambda: deferred_calls.resolve(connection, [DeferredCall.objects.get().pk]),

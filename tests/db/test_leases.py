@@ -22,11 +22,11 @@ from tests.support.helpers import (
     enqueue,
     enqueue_jobs,
     expire_lease,
-    here,
     make_due,
     pausing,
     pid_of,
     row,
+    run_sql,
     second_connection,
     sql,
     wait_for_waiter,
@@ -483,7 +483,7 @@ def test_recovering_an_owner_skips_jobs_claimed_by_another_meanwhile():
     """The owner name is rechecked under the row lock too."""
     lost, kept = running_jobs(2, "dead")
     with pausing() as pause, actor() as undertaker:
-        here(
+        run_sql(
             "CREATE FUNCTION pgqueue_test.starts_with(text, text) RETURNS boolean LANGUAGE plpgsql VOLATILE AS"
             " $$BEGIN PERFORM pgqueue_test.pause(); RETURN pg_catalog.starts_with($1, $2); END$$"
         )
@@ -588,7 +588,7 @@ def test_a_process_owns_only_its_running_jobs(db):
     [({}, 1, 0), ({"state": "active"}, 1, 1), ({"since": "tomorrow"}, 1, 1), ({"suffix": "_other"}, 0, 0)],
 )
 def test_a_session_of_this_database_counts_unless_it_has_long_been_idle_in_a_pooler(db, changes, direct, pooled):
-    here(  # A temporary table hides the view of the same name.
+    run_sql(  # A temporary table hides the view of the same name.
         "CREATE TEMPORARY TABLE pg_stat_activity AS SELECT 'child' AS application_name, %(state)s AS state,"
         " current_database() || %(suffix)s AS datname, %(since)s::timestamptz AS state_change",
         {"state": "idle", "since": "yesterday", "suffix": ""} | changes,

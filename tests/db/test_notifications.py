@@ -20,8 +20,8 @@ from tests.support.helpers import (
     enqueue_jobs,
     expire_lease,
     fall_asleep,
-    here,
     make_due,
+    run_sql,
     second_connection,
     sql,
 )
@@ -191,7 +191,7 @@ def end_the_holder_of_a_deferred_call():
 
 
 def enqueue_in_sql(run_after=None):
-    here("SELECT pgqueue_enqueue('a.b', run_after => %s)", [run_after])
+    run_sql("SELECT pgqueue_enqueue('a.b', run_after => %s)", [run_after])
 
 
 @pytest.mark.parametrize("serves", ["all queues", "its queue", None])
@@ -205,7 +205,7 @@ def test_stored_functions_notify_only_a_worker_that_is_asleep(serves):
     }
     with listening(asleep=serves == "all queues") as heard, second_connection() as worker:
         if serves == "its queue":
-            fall_asleep(worker, here(KEYS_SQL, {"queue_names": ["default"]})[0][0])
+            fall_asleep(worker, run_sql(KEYS_SQL, {"queue_names": ["default"]})[0][0])
 
         for name, change in changes.items():
             change()
@@ -226,7 +226,7 @@ def test_changes_that_give_a_sleeping_worker_nothing_to_do_do_not_notify():
         Job.objects.filter(pk=done).delete()
         insert("blocked", lane="order:a")  # an enqueue notifies by itself
         JobDependency.objects.create(job_id=held, depends_on_id=done)
-        here(admission.SESSION_WILL_CHECK_SQL)
+        run_sql(admission.SESSION_WILL_CHECK_SQL)
         end_it()
 
         assert heard() == []

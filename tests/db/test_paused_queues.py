@@ -10,7 +10,7 @@ from django_pgqueue.models import Job, Pause
 from django_pgqueue.monitoring import health
 from django_pgqueue.worker.ipc.protocol import RefreshPauses
 from tests.support.app.models import Mark
-from tests.support.helpers import enqueue, enqueue_jobs, here, new_job, wait_until
+from tests.support.helpers import enqueue, enqueue_jobs, new_job, run_sql, wait_until
 from tests.support.rows import ago, unchanged
 from tests.support.workers import PipeControlledJob
 
@@ -116,7 +116,7 @@ def test_queue_runs_once_all_pauses_are_resumed_or_expired(start_worker):
     wait_until(lambda: Mark.objects.filter(note="free").exists(), "a job of another queue")
     assert Job.objects.get(pk=job).status == "pending"
 
-    here("UPDATE django_pgqueue_pause SET until = clock_timestamp()")
+    run_sql("UPDATE django_pgqueue_pause SET until = clock_timestamp()")
     wait_until(lambda: Job.objects.get(pk=job).status == "done", "the end of the last pause")
 
 
@@ -145,7 +145,7 @@ def test_very_long_pause_does_not_affect_other_queues(start_worker):
 def test_a_pause_until_infinity_has_no_end():
     """It can be written in SQL. A datetime cannot represent it, and children read all pauses before they claim."""
     pause()
-    here("UPDATE django_pgqueue_pause SET until = 'infinity'")
+    run_sql("UPDATE django_pgqueue_pause SET until = 'infinity'")
 
     [found] = paused_queues.pauses(connection, "default")
 
@@ -191,13 +191,13 @@ def test_invalid_arguments_are_rejected(pgqueue, arguments):
 
 
 def test_a_paused_queue_raises_no_alarm():
-    here(
+    run_sql(
         "INSERT INTO django_pgqueue_worker (name, hostname, process_id, backend, queues, serves, concurrency,"
         " started_at, seen_at, turned_at) VALUES ('w', 'h', 1, 'default', '*',"
         """ '{"named": [], "excluded": []}', 4, now(), now(), now())"""
     )
     enqueue(queue_name="email")
-    here("UPDATE django_pgqueue_job SET available_at = now() - interval '1 day'")
+    run_sql("UPDATE django_pgqueue_job SET available_at = now() - interval '1 day'")
     scope = health.Scope.for_backend(task_backends["default"])
     assert not all(check.ok for check in health.run_checks(scope))
 

@@ -12,7 +12,7 @@ from django_pgqueue.db.controls import paused_tasks
 from django_pgqueue.db.finalize import finalize
 from django_pgqueue.models import Job, TaskPause
 from tests.support.app.paused_tasks import harmful
-from tests.support.helpers import InThread, actor, claim_one, enqueue, here, pid_of, row, wait_for_waiter
+from tests.support.helpers import InThread, actor, claim_one, enqueue, pid_of, row, run_sql, wait_for_waiter
 from tests.support.limits import ERROR, ONE
 from tests.support.roles import worker_role as worker_role
 from tests.support.rows import ago, from_now, locked, unchanged, update, without_triggers
@@ -163,7 +163,7 @@ def test_resuming_again_finds_a_job_that_was_locked():
 
 @pytest.mark.django_db
 def test_an_outcome_is_written_although_a_rollback_has_removed_the_table():
-    here("DROP TABLE django_pgqueue_taskpause")
+    run_sql("DROP TABLE django_pgqueue_taskpause")
 
     assert row(postpone(), "status") == ("pending",)
     assert paused_tasks.pauses(connection) == []
@@ -173,14 +173,14 @@ def test_a_pause_that_has_ended_is_ignored():
     TaskPause.objects.create(task_path=PATH, until=ago(1))
 
     assert paused_tasks.pauses(connection) == []
-    assert here(f"SELECT {paused_tasks.ANY_ACTIVE}") == [(False,)]
+    assert run_sql(f"SELECT {paused_tasks.ANY_ACTIVE}") == [(False,)]
     assert paused_tasks.lock_for_postponing(connection, PATH) == paused_tasks.RESUMING_SECONDS
     assert resume() == (0, 0)
 
 
 def test_a_pause_until_infinity_has_no_end():
     pause()
-    here("UPDATE django_pgqueue_taskpause SET until = 'infinity'")
+    run_sql("UPDATE django_pgqueue_taskpause SET until = 'infinity'")
 
     assert [each.until for each in paused_tasks.pauses(connection)] == [None]
     assert minutes_until(postpone()) == 10
@@ -189,10 +189,10 @@ def test_a_pause_until_infinity_has_no_end():
 @pytest.mark.parametrize("privilege", ["SELECT", "UPDATE"])
 def test_a_role_with_half_of_the_grant_can_still_release_a_job(worker_role, privilege):
     pause()
-    here(f"REVOKE {privilege} ON django_pgqueue_taskpause FROM pgqueue_test_worker")
+    run_sql(f"REVOKE {privilege} ON django_pgqueue_taskpause FROM pgqueue_test_worker")
 
     with transaction.atomic():
-        here("SET LOCAL ROLE pgqueue_test_worker")
+        run_sql("SET LOCAL ROLE pgqueue_test_worker")
         assert paused_tasks.lock_for_postponing(connection, PATH) == paused_tasks.RESUMING_SECONDS
 
 

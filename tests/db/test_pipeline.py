@@ -6,7 +6,7 @@ import pytest
 from django_pgqueue.db.base import change, defer, execute, fetch
 from django_pgqueue.db.client import connection as connection_module
 from django_pgqueue.db.client import pipeline
-from tests.support.helpers import InThread, enqueue, here, job_trigger, row, sql, wait_until, worker_session
+from tests.support.helpers import InThread, enqueue, job_trigger, row, run_sql, sql, wait_until, worker_session
 from tests.support.proxy import Proxy
 from tests.support.workers import barrier
 
@@ -42,7 +42,7 @@ def test_deferred_statements_run_in_order_before_any_other(session):
         last = defer(connection, RAISE_PRIORITY_SQL, {})
 
     assert (second(), first(), last()) == ([(2,)], [(1,)], [(3,)])
-    assert here(READ_SQL) == [(3,)]
+    assert run_sql(READ_SQL) == [(3,)]
 
 
 def test_each_statement_has_its_own_snapshot(session):
@@ -57,8 +57,10 @@ def test_each_statement_has_its_own_snapshot(session):
 
     with barrier(53) as lock:
         reading = InThread(read_after_the_lock)
-        wait_until(lambda: here("SELECT pid FROM pg_locks WHERE objid = 53 AND NOT granted"), "the wait for the lock")
-        here(RAISE_PRIORITY_SQL)
+        wait_until(
+            lambda: run_sql("SELECT pid FROM pg_locks WHERE objid = 53 AND NOT granted"), "the wait for the lock"
+        )
+        run_sql(RAISE_PRIORITY_SQL)
         lock.release()
 
         assert reading.result() == [(1,)]
@@ -114,12 +116,12 @@ def test_statements_after_an_early_commit_keep_the_settings(session):
         fetch(connection, READ_SQL, {})
         connection.commit_with({RAISE_PRIORITY_SQL})
         fetch(connection, RAISE_PRIORITY_SQL, {})
-        assert here(READ_SQL) == [(1,)]
+        assert run_sql(READ_SQL) == [(1,)]
 
         assert change(connection, "UPDATE django_pgqueue_job SET priority = 7", {}) == 1
         assert fetch(connection, "SELECT current_setting('statement_timeout')", {}) == [("2s",)]
 
-    assert here(READ_SQL) == [(7,)]
+    assert run_sql(READ_SQL) == [(7,)]
 
 
 def test_statements_and_results_may_exceed_the_socket_buffers(session):

@@ -6,7 +6,7 @@ from django.db import connection
 from django_pgqueue.db import pruning
 from django_pgqueue.db.base import fetch
 from django_pgqueue.models import Job, JobAttempt, JobDependency
-from tests.support.helpers import here
+from tests.support.helpers import run_sql
 from tests.support.rows import add_attempts, ago, insert, locked, unchanged, update, without_triggers
 
 pytestmark = pytest.mark.django_db
@@ -100,7 +100,7 @@ class TestLargeJob:
     def test_it_stays_while_it_has_too_many_dependents(self):
         popular, other = insert("done"), with_attempts(3)
         with without_triggers():
-            here(
+            run_sql(
                 "INSERT INTO django_pgqueue_jobdependency (job_id, depends_on_id) SELECT -generate_series(0, %s), %s",
                 [pruning.MAX_RELATED_ROWS, popular],
             )
@@ -140,11 +140,11 @@ class TestOverdue:
 def test_only_foreign_keys_that_prevent_deleting_a_job_keep_it():
     first, second, third = (insert("done") for _ in range(3))
     before = pruning.referring_tables(connection)
-    here(
+    run_sql(
         "CREATE TABLE receipt (id bigint PRIMARY KEY, parent bigint REFERENCES receipt,"
         " kept bigint REFERENCES django_pgqueue_job, cascading bigint REFERENCES django_pgqueue_job ON DELETE CASCADE)"
     )
-    here("INSERT INTO receipt VALUES (0, NULL, %s, NULL), (%s, %s, %s, %s)", [first, third, third, second, third])
+    run_sql("INSERT INTO receipt VALUES (0, NULL, %s, NULL), (%s, %s, %s, %s)", [first, third, third, second, third])
     add_attempts(third, 1)
 
     assert set(pruning.referring_tables(connection)) - set(before) == {"receipt"}

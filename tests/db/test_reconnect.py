@@ -5,7 +5,7 @@ from django.db import ProgrammingError
 from django.db.backends.signals import connection_created
 
 from django_pgqueue.db.client import reconnect
-from tests.support.helpers import here, receiving
+from tests.support.helpers import receiving, run_sql
 
 pytestmark = pytest.mark.django_db
 
@@ -13,7 +13,7 @@ pytestmark = pytest.mark.django_db
 @pytest.fixture
 def missing_table():
     with pytest.raises(ProgrammingError) as raised:
-        here("SELECT FROM missing")
+        run_sql("SELECT FROM missing")
     return raised.value.__cause__
 
 

@@ -18,9 +18,9 @@ from tests.support.helpers import (
     claim_one,
     enqueue,
     enqueue_jobs,
-    here,
     pausing,
     row,
+    run_sql,
     second_connection,
     sql,
 )
@@ -216,7 +216,7 @@ def test_locked_job_is_busy_immediately_and_the_transaction_survives(lock):
         sql(other, f"SELECT 1 FROM django_pgqueue_job {lock}")
 
         with transaction.atomic():
-            here("SET LOCAL statement_timeout = '5s'")  # waiting would end in 57014
+            run_sql("SET LOCAL statement_timeout = '5s'")  # waiting would end in 57014
             before = enqueue()
             with pytest.raises(JobBusy, match=f"Job {job_id} .* Try again") as busy:
                 job.requeue()
@@ -277,7 +277,7 @@ def test_requeued_job_is_due_now_regardless_of_its_old_due_time(timestamp):
     """For example a cancelled reminder, or a row that was postponed in SQL."""
     [job_id] = dead_letters(1)
     cancel(job_id)
-    here("UPDATE django_pgqueue_job SET available_at = %s", [timestamp])
+    run_sql("UPDATE django_pgqueue_job SET available_at = %s", [timestamp])
     began = timezone.now()
 
     Job.objects.all().requeue()

@@ -38,7 +38,7 @@ from django_pgqueue.db.client.connection import Session
 from django_pgqueue.db.controls import actions
 from django_pgqueue.models import Job
 from django_pgqueue.models.querysets import Changed, editor_for
-from tests.support.helpers import database_alias, here, new_job, sql
+from tests.support.helpers import database_alias, new_job, run_sql, sql
 from tests.support.queue_model import (
     FINISHED,
     LIVE,
@@ -213,11 +213,11 @@ class World:
         self.actors = {"first": self.first, "second": self.second, "worker": self.worker}
 
     def clear(self):
-        here("TRUNCATE django_pgqueue_job, django_pgqueue_jobattempt RESTART IDENTITY")
+        run_sql("TRUNCATE django_pgqueue_job, django_pgqueue_jobattempt RESTART IDENTITY")
         self.set_time(0)
 
     def set_time(self, seconds):
-        here("UPDATE pgqueue_model.clock SET seconds = %s", [seconds])
+        run_sql("UPDATE pgqueue_model.clock SET seconds = %s", [seconds])
 
     @staticmethod
     def rows(actor):
@@ -236,7 +236,7 @@ class World:
 def world(monkeypatch):
     monkeypatch.setattr(finalizing, "MAX_REFUNDS", MAX_REFUNDS)
     options = "-c search_path=pgqueue_model,pg_catalog,public"
-    here(CLOCK_SQL)
+    run_sql(CLOCK_SQL)
     session = Session("second", "test worker")
     try:
         with database_alias("first", options=options), database_alias("second", options=options) as second:
@@ -246,7 +246,7 @@ def world(monkeypatch):
             finally:
                 session.close()
     finally:
-        here(NO_CLOCK_SQL)
+        run_sql(NO_CLOCK_SQL)
 
 
 # ---- strategies

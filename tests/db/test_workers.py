@@ -5,7 +5,7 @@ from django.db import connection
 
 from django_pgqueue.db import workers
 from django_pgqueue.models import Worker
-from tests.support.helpers import enqueue_jobs, here
+from tests.support.helpers import enqueue_jobs, run_sql
 from tests.support.rows import HOUR, ago, from_now, unchanged, update
 
 pytestmark = pytest.mark.django_db
@@ -30,13 +30,13 @@ def test_work_is_left_only_to_a_newer_worker_that_does_it(columns, is_newer):
     report("own")
     report("later").update(**columns)
 
-    assert bool(here(f"SELECT 1 FROM django_pgqueue_worker WHERE {workers.IS_NEWER}", {"worker": "own"})) == is_newer
+    assert bool(run_sql(f"SELECT 1 FROM django_pgqueue_worker WHERE {workers.IS_NEWER}", {"worker": "own"})) == is_newer
 
 
 def test_a_worker_without_a_backend_is_of_the_first_release():
     report("old").update(release=None, is_claiming=None, backend=None)
 
-    assert here(f"SELECT {workers.RELEASE_OF} FROM django_pgqueue_worker") == [(1,)]
+    assert run_sql(f"SELECT {workers.RELEASE_OF} FROM django_pgqueue_worker") == [(1,)]
 
 
 @pytest.mark.parametrize("replaces_runs", [False, True])

@@ -22,7 +22,7 @@ from tests.support.helpers import (
     claim_of,
     claim_one,
     database_alias,
-    here,
+    run_sql,
     second_connection,
     wait_until,
 )
@@ -422,7 +422,7 @@ def test_other_databases_have_their_own_transactions():
 )
 def test_a_task_may_switch_to_a_role_or_path_without_the_job_table(statement, expected):
     seen_at_commit = []
-    here(
+    run_sql(
         "CREATE FUNCTION pg_temp.tell() RETURNS trigger LANGUAGE plpgsql AS"
         " $$BEGIN RAISE NOTICE '% %', current_user, current_setting('search_path'); RETURN NULL; END$$;"
         "CREATE TEMP TABLE ledger (); CREATE CONSTRAINT TRIGGER tell AFTER INSERT ON ledger INITIALLY DEFERRED"
@@ -430,7 +430,7 @@ def test_a_task_may_switch_to_a_role_or_path_without_the_job_table(statement, ex
     )
     connection.connection.add_notice_handler(lambda notice: seen_at_commit.extend(notice.message_primary.split()))
 
-    run_one(lambda: here(f"{statement}; INSERT INTO ledger DEFAULT VALUES"))
+    run_one(lambda: run_sql(f"{statement}; INSERT INTO ledger DEFAULT VALUES"))
 
     connection.close()
     assert Job.objects.get().status == "done"

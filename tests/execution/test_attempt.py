@@ -23,7 +23,7 @@ from django_pgqueue.testing import run_jobs
 from tests.support.app import buggy_tasks, tasks
 from tests.support.app.models import Mark
 from tests.support.errors import ERRORS, hostile_error, location_of
-from tests.support.helpers import InThread, StubExecutor, backend, claim_of, claim_one, enqueue, here, make_due, row
+from tests.support.helpers import InThread, StubExecutor, backend, claim_of, claim_one, enqueue, make_due, row, run_sql
 
 SUCCESSFUL, FAILED, READY = TaskResultStatus.SUCCESSFUL, TaskResultStatus.FAILED, TaskResultStatus.READY
 
@@ -70,7 +70,7 @@ def run_until_finished(result):
 @pytest.mark.parametrize("max_attempts", [1, 2, 3])
 def test_failing_job_runs_max_attempts_times(max_attempts):
     result = tasks.refuse_order.enqueue(7)
-    here("UPDATE django_pgqueue_job SET max_attempts = %s", [max_attempts])
+    run_sql("UPDATE django_pgqueue_job SET max_attempts = %s", [max_attempts])
 
     runs = run_until_finished(result)
 
@@ -602,7 +602,7 @@ def test_context_reports_a_lost_claim():
 )
 def test_invalid_arguments_fail_with_a_reason_and_other_jobs_run(args, kwargs):
     spoilt = enqueue()
-    here("UPDATE django_pgqueue_job SET args = %s::jsonb, kwargs = %s::jsonb", [args, kwargs])
+    run_sql("UPDATE django_pgqueue_job SET args = %s::jsonb, kwargs = %s::jsonb", [args, kwargs])
     healthy = tasks.add.enqueue_many([[1, 2]] * 3)
 
     ran = run_jobs()
@@ -752,7 +752,7 @@ def test_code_outside_installed_apps_is_never_imported(tmp_path, monkeypatch):
 
 def test_arguments_that_no_longer_match_the_signature_fail_normally():
     result = tasks.add.enqueue(1, 2)
-    here("""UPDATE django_pgqueue_job SET args = '[1]', kwargs = '{"c": 5}'""")
+    run_sql("""UPDATE django_pgqueue_job SET args = '[1]', kwargs = '{"c": 5}'""")
 
     runs = run_until_finished(result)
 

@@ -26,9 +26,9 @@ from tests.support.app.worker_tasks import mark_and_wait_for
 from tests.support.helpers import (
     PATIENCE_SECONDS,
     database_alias,
-    here,
     pid_of,
     row,
+    run_sql,
     second_connection,
     sql,
     wait_until,
@@ -74,12 +74,12 @@ def holders(make_slots):
 @pytest.fixture
 def limited_role(monkeypatch):
     """New connections are those of an ordinary role that may have ten."""
-    here("DROP ROLE IF EXISTS limited; CREATE ROLE limited LOGIN PASSWORD 'limited' CONNECTION LIMIT 10")
+    run_sql("DROP ROLE IF EXISTS limited; CREATE ROLE limited LOGIN PASSWORD 'limited' CONNECTION LIMIT 10")
     with monkeypatch.context() as patch:
         for name in ("USER", "PASSWORD"):
             patch.setitem(connections.settings["default"], name, "limited")
         yield lambda: psycopg.connect(**connection.get_connection_params(), autocommit=True)
-    here("DROP ROLE limited")
+    run_sql("DROP ROLE limited")
 
 
 def assert_succeed(*jobs):
@@ -222,7 +222,7 @@ def test_idle_session_makes_room_for_another_alias(make_slots):
 
     assert_succeed(submit(slots, work))
 
-    assert wait_until(lambda: not here("SELECT 1 FROM pg_stat_activity WHERE pid = %s", [pid]))
+    assert wait_until(lambda: not run_sql("SELECT 1 FROM pg_stat_activity WHERE pid = %s", [pid]))
 
 
 def test_full_role_does_not_block_other_roles(limited_role, make_slots, holders):
@@ -398,7 +398,7 @@ def test_a_crowd_sleeps_until_it_is_interrupted_or_has_its_turn(make_slots, hold
 
 def test_write_in_a_session_the_task_made_read_only_is_a_task_error(make_slots):
     def work():
-        here("SET default_transaction_read_only = on")
+        run_sql("SET default_transaction_read_only = on")
         Mark.objects.create(note="refused")
 
     assert isinstance(ended(submit(make_slots(1), work)).outcome, Retried)
@@ -407,7 +407,7 @@ def test_write_in_a_session_the_task_made_read_only_is_a_task_error(make_slots):
 @pytest.mark.parametrize(("reuses", "value"), [(True, '""'), (False, None)])
 def test_custom_setting_is_null_again_only_without_reuse(make_slots, reuses, value):
     slots = make_slots(1, reuse=Reuse(reuses))
-    submit(slots, lambda: here("SELECT set_config('app.tenant', '7', true)"))
+    submit(slots, lambda: run_sql("SELECT set_config('app.tenant', '7', true)"))
 
     job = submit(slots, lambda: sql(connection, "SELECT current_setting('app.tenant', true)")[0][0])
 

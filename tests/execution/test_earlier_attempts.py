@@ -16,7 +16,7 @@ from django_pgqueue.execution.earlier_attempts import PartialList
 from django_pgqueue.models import Job
 from django_pgqueue.testing import run_jobs
 from tests.support.app import option_tasks as tasks
-from tests.support.helpers import claim_one, here
+from tests.support.helpers import claim_one, run_sql
 
 WORKERS = [f"worker {number}" for number in range(30)]
 
@@ -32,16 +32,16 @@ def fail_often(task):
 def test_a_claim_reads_only_the_latest_attempts():
     fail_often(tasks.step)
     job = claim_one()
-    here(PLANNER_SETTINGS_SQL)
+    run_sql(PLANNER_SETTINGS_SQL)
     count = "SELECT pg_stat_get_xact_tuples_returned('pgqueue_attempt_claim'::regclass)"
-    [(before,)] = here(count)
+    [(before,)] = run_sql(count)
 
     earlier = claiming.earlier_attempts(connection, [job], 3)[job.id]
     result = results.from_claim(job, tasks.step, earlier, "default")
 
     assert (result.attempts, len(result.errors), result.worker_ids[-2]) == (31, 30, "worker 29")
     assert [error.exception_class for error in result.errors[-3:]] == [ValueError] * 3
-    assert here(count) == [(before + 3,)]
+    assert run_sql(count) == [(before + 3,)]
 
 
 @pytest.mark.django_db(transaction=True)

@@ -18,12 +18,12 @@ from django_pgqueue.models import Job
 from tests.support.app import tasks
 from tests.support.app.models import Mark
 from tests.support.app.worker_tasks import read_gather_and_write
-from tests.support.helpers import here, pid_of, receiving, second_connection, sql, wait_for_waiter, wait_until
+from tests.support.helpers import pid_of, receiving, run_sql, second_connection, sql, wait_for_waiter, wait_until
 from tests.support.slots import ended, submit
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
 
-query = sync_to_async(here)
+query = sync_to_async(run_sql)
 is_connected = sync_to_async(lambda alias="default": connections[alias].connection is not None)
 
 
@@ -83,7 +83,7 @@ def test_connection_is_kept_until_its_transaction_ends(make_slots, releasing, ki
     begin, commit = {
         "atomic": (block.__enter__, lambda: block.__exit__(None, None, None)),
         "autocommit": (lambda: transaction.set_autocommit(False), commit_and_resume_autocommit),
-        "sql": (lambda: here("BEGIN"), lambda: here("COMMIT")),
+        "sql": (lambda: run_sql("BEGIN"), lambda: run_sql("COMMIT")),
     }[kind]
 
     async def work():
@@ -113,7 +113,7 @@ def test_connection_is_kept_until_an_iteration_ends(make_slots, releasing, monke
 
 def test_connection_that_was_opened_before_the_task_keeps_its_state(make_slots, releasing):
     def choose_tenant(**kwargs):
-        here("SET app.tenant = 'acme'")
+        run_sql("SET app.tenant = 'acme'")
 
     async def work():
         return [await query("SHOW app.tenant") for _ in range(2)] == [[("acme",)]] * 2
@@ -177,7 +177,7 @@ def test_interruption_does_not_reach_the_task_that_took_over_the_session(make_sl
     wait_until(has_read.is_set)
     with second_connection() as holder:
         sql(holder, "SELECT pg_advisory_lock(9)")
-        other = submit(slots, lambda: here("SET lock_timeout = 0; SELECT pg_advisory_lock(9)") and None)
+        other = submit(slots, lambda: run_sql("SET lock_timeout = 0; SELECT pg_advisory_lock(9)") and None)
         wait_for_waiter(pid_of(holder))
         waiting.interrupt(TaskTimeout)
         assert isinstance(ended(waiting).error, TaskTimeout)

@@ -9,7 +9,7 @@ from django.db.backends.signals import connection_created
 from django_pgqueue.core.conf import Reuse
 from django_pgqueue.execution.connections import idle_calls, logins, session_pool
 from django_pgqueue.execution.current import current
-from tests.support.helpers import actor, here, pid_of, receiving, sql
+from tests.support.helpers import actor, pid_of, receiving, run_sql, sql
 from tests.support.slots import ended, submit
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -62,7 +62,7 @@ def test_the_task_gets_the_session_and_django_sets_it_up_once(run_second_job, op
             events.extend([call(), call()])
             connection.ensure_connection()
         connection.connection.add_notice_handler(lambda notice: events.append(notice.message_primary))
-        here("DO $$ BEGIN RAISE WARNING 'noticed'; END $$")
+        run_sql("DO $$ BEGIN RAISE WARNING 'noticed'; END $$")
 
     events = []
     run_second_job(task)

@@ -30,7 +30,7 @@ from tests.support.app.worker_tasks import (
     report_connection,
     report_settings,
 )
-from tests.support.helpers import PATIENCE_SECONDS, here, wait_until
+from tests.support.helpers import PATIENCE_SECONDS, run_sql, wait_until
 from tests.support.slots import ended, submit
 from tests.support.workers import barrier, wait_for_status
 
@@ -140,7 +140,7 @@ def test_control_connection_is_idle_and_pins_no_horizon_while_a_task_runs(start_
             " WHERE application_name LIKE 'pgqueue%%' AND application_name NOT LIKE 'pgqueue task%%'"
             " AND datname = current_database() AND (state <> 'idle' OR backend_xmin IS NOT NULL)"
         )
-        wait_until(lambda: here(busy) == [(0,)], "all to be idle, after the claim or a scan")
+        wait_until(lambda: run_sql(busy) == [(0,)], "all to be idle, after the claim or a scan")
         worker.stop()
 
 

@@ -10,7 +10,7 @@ from django_pgqueue.worker.slots.job import InFlightJob
 from tests.support.app import transaction_tasks as tasks
 from tests.support.app.models import Mark
 from tests.support.app.tasks import ACTS, act
-from tests.support.helpers import claim_one, here, wait_until
+from tests.support.helpers import claim_one, run_sql, wait_until
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -70,10 +70,10 @@ def test_atomic_task_that_leaves_a_nested_block_open_fails(run):
 
 def test_task_that_returns_in_a_failed_transaction_fails(run, monkeypatch):
     def ignore_an_error():
-        here("BEGIN")
+        run_sql("BEGIN")
         Mark.objects.create(note="lost")
         with suppress(DataError):
-            here("SELECT 1 / 0")
+            run_sql("SELECT 1 / 0")
 
     monkeypatch.setitem(ACTS, "ignore", ignore_an_error)
 

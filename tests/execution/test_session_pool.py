@@ -15,7 +15,7 @@ from django.db.backends.signals import connection_created
 from django_pgqueue.execution.connections import session_pool, sessions
 from django_pgqueue.execution.connections import wrappers as task_connections
 from django_pgqueue.execution.connections.wrappers import reset_connections
-from tests.support.helpers import InThread, actor, enqueue, here, pid_of, sql, wait_until
+from tests.support.helpers import InThread, actor, enqueue, pid_of, run_sql, sql, wait_until
 from tests.support.session_state import (
     LEFT,
     run_jobs_of_a_slot,
@@ -445,7 +445,7 @@ def test_surplus_sessions_expire_while_jobs_trickle_in(clock, request):
     opened, *used = run_jobs_of_a_slot(peak, *[trickle] * 5)
 
     [surplus] = opened - set(used)
-    wait_until(lambda: not here("SELECT 1 FROM pg_stat_activity WHERE pid = %s", [surplus]), "the session to end")
+    wait_until(lambda: not run_sql("SELECT 1 FROM pg_stat_activity WHERE pid = %s", [surplus]), "the session to end")
 
 
 def test_two_jobs_that_find_the_same_idle_session_do_not_both_get_it(monkeypatch):

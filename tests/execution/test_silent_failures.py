@@ -14,7 +14,7 @@ from django_pgqueue.db.client import keepalives
 from django_pgqueue.db.client.keepalives import Keepalives
 from django_pgqueue.execution.atomic import LateCommit, atomically
 from django_pgqueue.execution.connections import session_pool, silent_failures
-from tests.support.helpers import claim_one, enqueue, here, job_trigger, pid_of, row, second_connection, sql
+from tests.support.helpers import claim_one, enqueue, job_trigger, pid_of, row, run_sql, second_connection, sql
 from tests.support.proxy import Proxy
 from tests.support.session_state import run_jobs_of_a_slot
 
@@ -134,7 +134,7 @@ def client_keepalives():
 
 def server_keepalives():
     """The server sees a Unix socket and shows zeros, so ask what was set."""
-    return here("SELECT count(*) FROM pg_settings WHERE name ~ '^tcp_keepalives' AND source = 'session'")[0][0]
+    return run_sql("SELECT count(*) FROM pg_settings WHERE name ~ '^tcp_keepalives' AND source = 'session'")[0][0]
 
 
 @pytest.mark.linux
@@ -202,15 +202,15 @@ def idle_timeout_at_commit():
     remember = "PERFORM set_config('test.idle', current_setting('idle_in_transaction_session_timeout'), false);"
     with job_trigger(remember, at_commit=True):
         atomically("default", claim, lambda: Succeeded(claim))
-    return here("SELECT current_setting('test.idle')")[0][0]
+    return run_sql("SELECT current_setting('test.idle')")[0][0]
 
 
 @pytest.mark.parametrize(("own", "expected"), [("0", "150s"), ("1d", "150s"), ("30s", "30s"), ("1500ms", "1500ms")])
 def test_the_server_waits_for_an_atomic_commit_for_a_limited_time(over_tcp, own, expected):
-    here(f"SET idle_in_transaction_session_timeout = '{own}'")
+    run_sql(f"SET idle_in_transaction_session_timeout = '{own}'")
 
     assert idle_timeout_at_commit() == expected
-    assert here("SHOW idle_in_transaction_session_timeout") == [(own,)]
+    assert run_sql("SHOW idle_in_transaction_session_timeout") == [(own,)]
 
 
 def test_without_keepalives_the_server_waits_for_ever(over_tcp):

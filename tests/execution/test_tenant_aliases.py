@@ -5,7 +5,7 @@ from django.db import connections
 
 from django_pgqueue.db.monitoring import capacity
 from django_pgqueue.execution.connections import session_pool
-from tests.support.helpers import here, pid_of
+from tests.support.helpers import pid_of, run_sql
 from tests.support.slots import ended, submit
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.direct("counts the server's sessions")]
@@ -34,11 +34,11 @@ def run_round(request, make_slots, monkeypatch):
 
     used = []
     password = connections["default"].settings_dict["PASSWORD"]
-    here("".join(f"CREATE ROLE {role} LOGIN PASSWORD '{password}';" for role in ROLES))
+    run_sql("".join(f"CREATE ROLE {role} LOGIN PASSWORD '{password}';" for role in ROLES))
     slots = make_slots(1, max_connections=request.param)
     yield run
     session_pool.close_unused(0.0)
-    here(f"DROP ROLE {', '.join(ROLES)}")
+    run_sql(f"DROP ROLE {', '.join(ROLES)}")
 
 
 @pytest.mark.system

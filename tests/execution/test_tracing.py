@@ -12,7 +12,7 @@ from django_pgqueue.messaging import broker
 from django_pgqueue.models import Job
 from django_pgqueue.testing import run_jobs
 from tests.support.app import tasks, worker_tasks
-from tests.support.helpers import here, row, worker_session
+from tests.support.helpers import row, run_sql, worker_session
 from tests.support.tracing import project as project
 
 pytestmark = pytest.mark.django_db
@@ -149,7 +149,7 @@ def test_message_carries_the_trace_it_was_published_in(project, use_broker, monk
 def test_spans_follow_the_messaging_conventions(project):
     tasks.refuse_order.enqueue(7)
     run_jobs()
-    here("SET LOCAL search_path = nowhere")
+    run_sql("SET LOCAL search_path = nowhere")
     with pytest.raises(ProgrammingError):
         tasks.nothing.enqueue()
 

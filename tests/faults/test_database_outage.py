@@ -19,7 +19,16 @@ from django_pgqueue.db.client.reconnect import MAX_REJECTIONS
 from django_pgqueue.models import Job
 from tests.support.app.models import Mark
 from tests.support.app.worker_tasks import leave_mark, write_after_reading
-from tests.support.helpers import database_alias, here, new_job, row, second_connection, sql, wait_until, worker_session
+from tests.support.helpers import (
+    database_alias,
+    new_job,
+    row,
+    run_sql,
+    second_connection,
+    sql,
+    wait_until,
+    worker_session,
+)
 from tests.support.proxy import Proxy
 from tests.support.roles import worker_role as worker_role
 from tests.support.servers import servers
@@ -195,15 +204,15 @@ def wait_for_tries(proxy):
 def database_setting(name, value):
     """Apply a setting to the test database's sessions that start inside the block."""
     database = connections["default"].settings_dict["NAME"]
-    here(f'ALTER DATABASE "{database}" SET {name} = {value}')
+    run_sql(f'ALTER DATABASE "{database}" SET {name} = {value}')
     try:
         yield
     finally:
-        here(f'ALTER DATABASE "{database}" RESET {name}')
+        run_sql(f'ALTER DATABASE "{database}" RESET {name}')
 
 
 def end_backends(application_name, at_least=3):
-    ended = here(
+    ended = run_sql(
         "SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity"
         " WHERE datname = current_database() AND application_name LIKE %s",
         [application_name],
@@ -213,7 +222,7 @@ def end_backends(application_name, at_least=3):
 
 def ended_for(job_id, seconds):
     """Whether the job's lease expired at least *seconds* ago."""
-    return here(
+    return run_sql(
         "SELECT lease_until < clock_timestamp() - make_interval(secs => %s) FROM django_pgqueue_job WHERE id = %s",
         [seconds, job_id],
     )[0][0]
@@ -221,7 +230,7 @@ def ended_for(job_id, seconds):
 
 def waiting_since():
     """Return the start time of a child's statement that is waiting for a lock, if there is one."""
-    found = here(
+    found = run_sql(
         "SELECT query_start FROM pg_stat_activity WHERE datname = current_database()"
         " AND application_name LIKE 'pgqueue child%' AND wait_event_type = 'Lock'"
     )
@@ -232,7 +241,7 @@ def test_a_worker_whose_tasks_cannot_log_in_refunds_the_attempt_and_stops_claimi
     """Its own sessions survive, as they do when the password is changed."""
     worker = start_worker(DATABASE_URL=worker_role.url, BACKOFF="0", **OFTEN).wait_ready()
     running = PipeControlledJob(tmp_path)
-    wait_until(lambda: here("SELECT 1 FROM django_pgqueue_worker"), "the worker's report")
+    wait_until(lambda: run_sql("SELECT 1 FROM django_pgqueue_worker"), "the worker's report")
     worker_role.alter("NOLOGIN")
 
     refused = int(leave_mark.using(max_attempts=1).enqueue("refused").id)
@@ -243,14 +252,14 @@ def test_a_worker_whose_tasks_cannot_log_in_refunds_the_attempt_and_stops_claimi
     wait_for_status(running.id, "done")
     wait_for_status(refused, "pending")
     stalled = "SELECT 1 FROM django_pgqueue_worker WHERE seen_at - turned_at > interval '2 s'"
-    wait_until(lambda: here(stalled), "the control loop to count as stalled")
+    wait_until(lambda: run_sql(stalled), "the control loop to count as stalled")
     assert [row(job_id, "attempts", "claim_version") for job_id in (refused, later)] == [(0, 2), (0, 0)]
     assert "not permitted to log in" in row(refused, "last_error")[0]
 
     worker_role.alter("LOGIN")
     wait_for_status(refused, "done")
     wait_for_status(later, "done")
-    wait_until(lambda: not here(stalled), "the control loop to be healthy")
+    wait_until(lambda: not run_sql(stalled), "the control loop to be healthy")
 
 
 @pytest.fixture(scope="module")
@@ -307,7 +316,7 @@ def test_a_burst_exits_when_its_credentials_stop_working(start_worker, worker_ro
 
     with pipe.open("w") as writer:
         worker_role.alter("NOLOGIN")
-        here(
+        run_sql(
             "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = %s AND application_name ~ %s",
             [worker_role.name, lost_sessions],
         )

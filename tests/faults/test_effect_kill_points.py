@@ -15,7 +15,7 @@ from django_pgqueue.models import Job
 from tests.support.app import effect_tasks
 from tests.support.app.effect_tasks import ask, pay
 from tests.support.effects import effect_status, run_attempt, run_next_attempt
-from tests.support.helpers import PATIENCE_SECONDS, here, row, wait_until
+from tests.support.helpers import PATIENCE_SECONDS, row, run_sql, wait_until
 from tests.support.workers import trigger_barrier
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("in_english")]
@@ -79,22 +79,22 @@ def server():
 def blocked_before_confirmation():
     """Block the statement that records success, for keys that start with ``confirm``."""
     with trigger_barrier(72) as lock:
-        here(
+        run_sql(
             "CREATE FUNCTION pgqueue_test_confirm() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN"
             " WHILE NEW.status = 'happened' AND pgqueue_test_is_held() LOOP PERFORM pg_sleep(0.01); END LOOP;"
             " RETURN NEW; END$$"
         )
-        here(
+        run_sql(
             "CREATE TRIGGER pgqueue_test BEFORE UPDATE ON django_pgqueue_effect FOR EACH ROW"
             " WHEN (NEW.key LIKE 'confirm:%%') EXECUTE FUNCTION pgqueue_test_confirm()"
         )
         yield lock
-        here("DROP FUNCTION pgqueue_test_confirm CASCADE")
+        run_sql("DROP FUNCTION pgqueue_test_confirm CASCADE")
 
 
 def count_confirmations():
     question = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep' AND query LIKE '%%_pgqueue_effect%%'"
-    return here(question)[0][0]
+    return run_sql(question)[0][0]
 
 
 def shown(admin, key):

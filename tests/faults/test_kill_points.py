@@ -8,7 +8,7 @@ import pytest
 from django_pgqueue.models import Job, JobAttempt
 from tests.support.app.models import Mark
 from tests.support.app.worker_tasks import atomic_mark_and_wait_for, leave_mark, mark_and_wait_for
-from tests.support.helpers import here, job_trigger, row, wait_until
+from tests.support.helpers import job_trigger, row, run_sql, wait_until
 from tests.support.workers import (
     CLAIM,
     RECOVERING,
@@ -77,13 +77,13 @@ def test_killed_during_a_finalize_and_claim_transaction(start_worker):
         first = mark_and_wait_for.enqueue("first", 78)
         killed = start_worker("--concurrency", "1").wait_ready()
         wait_for_mark("first")
-        here("SELECT pg_advisory_lock(71)")
+        run_sql("SELECT pg_advisory_lock(71)")
         job = leave_mark.enqueue("effect")
         holding.release()  # its outcome and the next claim share a transaction
         wait_until(lambda: child_is_blocked_in(CLAIM), "the claim to be under way")
 
         killed.kill_all()
-        here("SELECT pg_advisory_unlock(71)")
+        run_sql("SELECT pg_advisory_unlock(71)")
 
         expire_leases()
         start_worker(**RECOVERING)
@@ -185,14 +185,14 @@ def test_killed_after_finalizing_and_before_the_reply(start_worker, is_atomic):
 
 def count_waiting():
     """Return how many tasks or receivers wait for an advisory lock."""
-    return here(
+    return run_sql(
         "SELECT count(*) FROM pg_locks JOIN pg_database AS db ON db.oid = database"
         " WHERE locktype = 'advisory' AND NOT granted AND datname = current_database()"
     )[0][0]
 
 
 def count_commits():
-    return here(
+    return run_sql(
         "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'PgSleep'"
         " AND (query ILIKE 'COMMIT%' OR query ILIKE '%UPDATE django_pgqueue_job%') AND pid <> pg_backend_pid()"
     )[0][0]

@@ -14,7 +14,7 @@ from django_pgqueue.models import Job
 from django_pgqueue.monitoring import doctor, health
 from django_pgqueue.problems.workers import WORKERS_PAGE
 from tests.support.app.tasks import nothing
-from tests.support.helpers import InThread, database_alias, enqueue, here, wait_until
+from tests.support.helpers import InThread, database_alias, enqueue, run_sql, wait_until
 from tests.support.monitoring import make_due_since, register_fake_worker
 from tests.support.roles import worker_role  # noqa: F401
 from tests.support.workers import OFTEN
@@ -33,17 +33,17 @@ SYNCHRONOUS = {"options": "-c synchronous_commit=on"}
 @contextmanager
 def absent_standby():
     """The suite's own sessions commit asynchronously, so only those that ask for it wait."""
-    here("SET synchronous_commit = off")
-    here("ALTER SYSTEM SET synchronous_standby_names = 'absent'")
-    here("SELECT pg_reload_conf()")
+    run_sql("SET synchronous_commit = off")
+    run_sql("ALTER SYSTEM SET synchronous_standby_names = 'absent'")
+    run_sql("SELECT pg_reload_conf()")
     try:
-        wait_until(lambda: here("SHOW synchronous_standby_names") == [("absent",)])
-        here("CHECKPOINT")  # The checkpointer tells the other processes that there is a standby to wait for.
+        wait_until(lambda: run_sql("SHOW synchronous_standby_names") == [("absent",)])
+        run_sql("CHECKPOINT")  # The checkpointer tells the other processes that there is a standby to wait for.
         yield
     finally:
-        here("ALTER SYSTEM RESET synchronous_standby_names")
-        here("SELECT pg_reload_conf()")
-        wait_until(lambda: here("SHOW synchronous_standby_names") == [("",)] and here(WAITING) == [(0,)])
+        run_sql("ALTER SYSTEM RESET synchronous_standby_names")
+        run_sql("SELECT pg_reload_conf()")
+        wait_until(lambda: run_sql("SHOW synchronous_standby_names") == [("",)] and run_sql(WAITING) == [(0,)])
 
 
 @contextmanager
@@ -52,7 +52,7 @@ def hanging_commit(name, **changes):
     with closing(psycopg.connect(**parameters, autocommit=True)) as waiting:
         with absent_standby():
             commit = InThread(lambda: waiting.execute("CREATE TABLE written (); DROP TABLE written"))
-            wait_until(lambda: here(WAITING) == [(1,)], "the commit to hang")
+            wait_until(lambda: run_sql(WAITING) == [(1,)], "the commit to hang")
             yield
         commit.result()
 
@@ -107,7 +107,7 @@ def test_doctor_and_the_health_check_name_the_standby_instead_of_advising_a_work
 
     with hanging_commit("pgqueue maintenance 1"):
         monkeypatch.setitem(connection.settings_dict["OPTIONS"], "options", SYNCHRONOUS["options"])
-        here("SET synchronous_commit = on")
+        run_sql("SET synchronous_commit = on")
         errors = [each for each in doctor.examine("default") if each.severity == "error" or each.link == WORKERS_PAGE]
         [check] = health.run_checks(health.Scope.for_backend(nothing.get_backend()))
 
@@ -125,7 +125,7 @@ def test_a_worker_waits_for_the_standby_without_filling_the_server(start_worker)
         nothing.using(max_attempts=1).enqueue_many([[]] * 20)
         worker.wait_for_log(r"WARNING .* The database is not available .*synchronous_standby_names is 'absent'")
         worker.wait_for_log(r"unable to claim or finalize jobs for .*synchronous_standby_names is 'absent'")
-        [(waiting,)] = here(WAITING)
+        [(waiting,)] = run_sql(WAITING)
 
     assert waiting <= 3  # for maintenance, claims and declaring schedules
     wait_until(lambda: Job.objects.filter(status="done").count() == 20, "the jobs")

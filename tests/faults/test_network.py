@@ -7,7 +7,7 @@ import pytest
 from django_pgqueue.models import Job, JobAttempt
 from tests.support.app.models import Mark
 from tests.support.app.worker_tasks import fail_once_and_wait, leave_mark, mark_and_wait_for
-from tests.support.helpers import PATIENCE_SECONDS, here, row, wait_until
+from tests.support.helpers import PATIENCE_SECONDS, row, run_sql, wait_until
 from tests.support.proxy import Proxy
 from tests.support.workers import OFTEN, PipeControlledJob, barrier, expire_leases, listener
 
@@ -140,7 +140,7 @@ class TestCut:
             other_network.forward()
             other.wait_for_log("The database is available again")
             network.forward()
-            wait_until(lambda: here(ENDED_LEASES) == [(0,)], "the lease to be renewed")
+            wait_until(lambda: run_sql(ENDED_LEASES) == [(0,)], "the lease to be renewed")
             assert row(running.id, "status", "claim_version") == ("running", 1)
 
             running.finish()

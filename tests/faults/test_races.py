@@ -24,10 +24,10 @@ from tests.support.helpers import (
     claim_one,
     enqueue,
     enqueue_jobs,
-    here,
     job_trigger,
     pid_of,
     row,
+    run_sql,
     second_connection,
     sql,
     wait_for_waiter,
@@ -203,17 +203,17 @@ def test_key_freed_between_the_insert_and_the_lookup_is_taken():
     """The insert conflicts with a live job, the lookup finds none, and the insert is retried."""
     first = nothing.using(job_key="k").enqueue()
     claim = Claim(claim_one().id, 1)
-    here(
+    run_sql(
         "CREATE FUNCTION pgqueue_gate() RETURNS trigger LANGUAGE plpgsql AS "
         f"$$BEGIN IF current_setting('application_name') = 'at the gate' THEN {Gate.PASS} END IF; RETURN NULL; END$$"
     )
-    here(
+    run_sql(
         "CREATE TRIGGER pgqueue_gate AFTER INSERT ON django_pgqueue_job"
         " FOR EACH STATEMENT EXECUTE FUNCTION pgqueue_gate()"
     )
 
     def enqueue_at_the_gate():
-        here("SET application_name = 'at the gate'")
+        run_sql("SET application_name = 'at the gate'")
         return nothing.using(job_key="k").enqueue()
 
     try:
@@ -225,8 +225,8 @@ def test_key_freed_between_the_insert_and_the_lookup_is_taken():
             gate.open()
             second = enqueuing.result()
     finally:
-        here("DROP TRIGGER pgqueue_gate ON django_pgqueue_job")
-        here("DROP FUNCTION pgqueue_gate()")
+        run_sql("DROP TRIGGER pgqueue_gate ON django_pgqueue_job")
+        run_sql("DROP FUNCTION pgqueue_gate()")
 
     assert second.created and second.id != first.id
     assert row(int(second.id), "status", "job_key") == ("pending", "k")
@@ -235,8 +235,8 @@ def test_key_freed_between_the_insert_and_the_lookup_is_taken():
 def test_key_taken_since_the_snapshot_is_an_error_above_read_committed():
     """The result is a retryable SQLSTATE 40001, never a duplicate job."""
     with transaction.atomic():
-        here("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
-        here("SELECT count(*) FROM django_pgqueue_job")
+        run_sql("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+        run_sql("SELECT count(*) FROM django_pgqueue_job")
         InThread(lambda: nothing.using(job_key="k").enqueue()).result()
 
         with pytest.raises(OperationalError) as refused, transaction.atomic():

@@ -19,7 +19,7 @@ from django_pgqueue.problems import find_problems
 from tests.support.app import tasks
 from tests.support.app import untidy_tasks as parts
 from tests.support.app.models import Mark
-from tests.support.helpers import here, wait_until
+from tests.support.helpers import run_sql, wait_until
 from tests.support.workers import OFTEN, cancel_running, is_alive, wait_for_status
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -38,7 +38,7 @@ class Usage(NamedTuple):
     @classmethod
     def of(cls, pid):
         process = Path(f"/proc/{pid}")
-        [(sessions,)] = here(
+        [(sessions,)] = run_sql(
             "SELECT count(*) FROM pg_stat_activity"
             " WHERE datname = current_database() AND starts_with(application_name, 'pgqueue task')"
         )

@@ -35,8 +35,8 @@ from tests.support.helpers import (
     claim_one,
     database_alias,
     enqueue,
-    here,
     row,
+    run_sql,
     second_connection,
     sql,
     wait_until,
@@ -228,13 +228,13 @@ class TestMaintenance:
     def test_leases_are_renewed_during_slow_pruning(self, start_worker):
         old = enqueue()
         Job.objects.settle([Succeeded(claim_of(claim_one()))])
-        here("UPDATE django_pgqueue_job SET finished_at = finished_at - interval '8 days'")
-        here("UPDATE django_pgqueue_job SET created_at = created_at - interval '9 days'")
-        here(
+        run_sql("UPDATE django_pgqueue_job SET finished_at = finished_at - interval '8 days'")
+        run_sql("UPDATE django_pgqueue_job SET created_at = created_at - interval '9 days'")
+        run_sql(
             "CREATE FUNCTION pgqueue_test_trouble() RETURNS trigger LANGUAGE plpgsql AS"
             " $$BEGIN PERFORM pg_sleep(60); RETURN OLD; END$$"
         )
-        here(
+        run_sql(
             "CREATE TRIGGER pgqueue_test BEFORE DELETE ON django_pgqueue_job"
             " FOR EACH ROW EXECUTE FUNCTION pgqueue_test_trouble()"
         )
@@ -242,14 +242,14 @@ class TestMaintenance:
             with barrier(32) as lock:
                 job = mark_and_wait_for.enqueue("long", 32)
                 worker = start_worker(LEASE_SECONDS="12", **OFTEN).wait_ready()
-                wait_until(lambda: here(SLEEPING_SQL) != [(0,)], "the pruning")
+                wait_until(lambda: run_sql(SLEEPING_SQL) != [(0,)], "the pruning")
                 leases = set()
                 wait_until(lambda: leases.add(row(int(job.id), "lease_until")) or len(leases) > 4, "more renewals")
                 lock.release()
                 wait_for_status(int(job.id), "done")
             assert worker.stop() == 0
         finally:
-            here("DROP FUNCTION pgqueue_test_trouble() CASCADE")
+            run_sql("DROP FUNCTION pgqueue_test_trouble() CASCADE")
 
         assert row(int(job.id), "attempts", "claim_version") == (1, 1)
         assert Job.objects.filter(pk=old).exists()
@@ -292,7 +292,7 @@ class TestConnections:
     def test_broken_persistent_connection_costs_the_next_job_no_attempt(self, start_worker):
         worker = start_worker("--concurrency", "1", CONN_MAX_AGE="600").wait_ready()
         wait_for_status(int(leave_mark.enqueue("before").id), "done")
-        here(
+        run_sql(
             "SELECT count(pg_terminate_backend(pid, 60000)) FROM pg_stat_activity WHERE pid <> pg_backend_pid()"
             " AND datname = current_database() AND application_name NOT LIKE 'pgqueue%'"
         )
@@ -337,7 +337,7 @@ class TestLogging:
 
 def _backends(application_name):
     """Count the backends of the worker and its tasks by application_name, excluding the test's own."""
-    return here(
+    return run_sql(
         "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()"
         " AND backend_type = 'client backend' AND application_name LIKE %s"
         " AND query NOT LIKE '%%pg_advisory_lock(%%' AND query NOT LIKE 'SELECT 1 FROM django_pgqueue_job%%'",

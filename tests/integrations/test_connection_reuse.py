@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.helpers import here, wait_until
+from tests.support.helpers import run_sql, wait_until
 from tests.support.packages import programs_with
 from tests.support.pooler import pooler_of_test_server
 from tests.support.projects import Project, new_database
@@ -55,8 +55,10 @@ def template(django_db_setup, django_db_blocker):
 
 
 def count_server_logins(name):
-    wait_until(lambda: not here("SELECT pid FROM pg_stat_activity WHERE datname = %s", [name]), "the sessions to end")
-    return here("SELECT sessions FROM pg_stat_database WHERE datname = %s", [name])[0][0]
+    wait_until(
+        lambda: not run_sql("SELECT pid FROM pg_stat_activity WHERE datname = %s", [name]), "the sessions to end"
+    )
+    return run_sql("SELECT sessions FROM pg_stat_database WHERE datname = %s", [name])[0][0]
 
 
 @pytest.mark.parametrize(

@@ -20,7 +20,7 @@ from django_pgqueue.testing import run_jobs
 from tests.support.app import model_tasks as tasks
 from tests.support.app.hook_tasks import pay
 from tests.support.app.models import Mark
-from tests.support.helpers import database_alias, here, sql
+from tests.support.helpers import database_alias, run_sql, sql
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -61,11 +61,11 @@ SETUPS = {
 def _project(request):
     wrappers, options = request.param
     if role := options.get("assume_role"):
-        here(f"GRANT ALL ON ALL TABLES IN SCHEMA public TO {role}")
+        run_sql(f"GRANT ALL ON ALL TABLES IN SCHEMA public TO {role}")
     with configured(options, wrappers):
         yield
     if role:
-        here(f"REVOKE ALL ON ALL TABLES IN SCHEMA public FROM {role}")
+        run_sql(f"REVOKE ALL ON ALL TABLES IN SCHEMA public FROM {role}")
 
 
 @contextmanager
@@ -162,7 +162,7 @@ def test_a_statement_with_a_percent_sign_passes_through_a_wrapper_that_adds_para
         with connection.execute_wrapper(prepend_statement):
             execute(connection, "SET LOCAL app.share = '100%'")
 
-        assert here("SELECT current_setting('app.share'), current_setting('app.user')") == [("100%", "7")]
+        assert run_sql("SELECT current_setting('app.share'), current_setting('app.user')") == [("100%", "7")]
 
 
 def test_once_records_in_a_second_connection_without_autocommit():
@@ -182,9 +182,9 @@ def test_workers_connect_with_psycopgs_own_options():
 
 def test_workers_close_djangos_pool_and_open_no_other():
     with configured({"pool": {"min_size": 1}}):
-        here("SELECT 1")
+        run_sql("SELECT 1")
         pool = connection.pool
 
         disable_django_pools()
 
-        assert (here("SELECT 1"), pool.closed, connection.pool) == ([(1,)], True, None)
+        assert (run_sql("SELECT 1"), pool.closed, connection.pool) == ([(1,)], True, None)

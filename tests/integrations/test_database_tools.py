@@ -22,8 +22,8 @@ from django_pgqueue.models import Job
 from django_pgqueue.testing import run_jobs
 from tests.support.app import model_tasks as tasks
 from tests.support.documents import ROOT
-from tests.support.helpers import claim_one, enqueue, here, new_job, sql
-from tests.support.limits import ERROR, admit, end
+from tests.support.helpers import claim_one, enqueue, new_job, run_sql, sql
+from tests.support.limits import ERROR, admit, finish_job
 from tests.support.monitoring import findings
 from tests.support.old_workers import (
     APP,
@@ -46,7 +46,7 @@ def make_jobs_of_every_kind():
             task.enqueue("first")
             claim = claim_one(queue_names=["default"], lease_seconds=3_600).claim
             if outcome is not None:
-                end(claim, *outcome)
+                finish_job(claim, *outcome)
             task.using(queue_name="email").enqueue(f"after {task.name} {number}")
     tasks.limited.using(run_after=timezone.now() + timedelta(days=1)).enqueue("scheduled")
     Job.objects.filter(pk=tasks.step.enqueue("cancelled").id).cancel()
@@ -58,7 +58,7 @@ def snapshot():
 
 
 def empty_tables():
-    here("TRUNCATE " + ", ".join(name for name in connection.introspection.table_names() if name.startswith(APP)))
+    run_sql("TRUNCATE " + ", ".join(name for name in connection.introspection.table_names() if name.startswith(APP)))
 
 
 def by_fixture(tmp_path, label=APP):
@@ -203,7 +203,7 @@ def test_keys_work_in_test_database_without_migrations(tmp_path):
 
 
 def test_doctor_finds_missing_trigger_and_migrate_restores_it():
-    here("DROP TRIGGER pgqueue_lane_insert ON django_pgqueue_job")
+    run_sql("DROP TRIGGER pgqueue_lane_insert ON django_pgqueue_job")
     try:
         problem = findings()["missing_trigger"]
     finally:
@@ -215,8 +215,8 @@ def test_doctor_finds_missing_trigger_and_migrate_restores_it():
 
 
 def test_doctor_finds_disabled_trigger():
-    here("ALTER TABLE django_pgqueue_job DISABLE TRIGGER pgqueue_lane_update")
+    run_sql("ALTER TABLE django_pgqueue_job DISABLE TRIGGER pgqueue_lane_update")
 
-    here(findings()["disabled_trigger"].remedy)
+    run_sql(findings()["disabled_trigger"].remedy)
 
     assert "disabled_trigger" not in findings()

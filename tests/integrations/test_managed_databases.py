@@ -26,9 +26,9 @@ from tests.support.app.worker_tasks import fail, fail_once, leave_mark
 from tests.support.helpers import (
     backend,
     database_alias,
-    here,
     new_job,
     pid_of,
+    run_sql,
     second_connection,
     sql,
     wait_until,
@@ -92,7 +92,7 @@ class TestPrivileges:
 
     @pytest.mark.parametrize("table", TABLES)
     def test_missing_privilege_is_logged_with_table(self, start_worker, worker_role, table):
-        here(f"REVOKE UPDATE, INSERT ON {table} FROM {worker_role.name}")
+        run_sql(f"REVOKE UPDATE, INSERT ON {table} FROM {worker_role.name}")
         fail.enqueue("leaves a record")
 
         worker = start_worker(DATABASE_URL=worker_role.url)
@@ -112,8 +112,8 @@ class TestSessions:
 
     def test_session_with_assumed_role_can_be_terminated(self, worker_role):
         """PostgreSQL hides a session's start time from users who don't have its role."""
-        here(f"CREATE ROLE pgqueue_test_assumed; GRANT pgqueue_test_assumed TO {worker_role.name}")
-        here(f"GRANT {worker_role.name} TO CURRENT_USER")
+        run_sql(f"CREATE ROLE pgqueue_test_assumed; GRANT pgqueue_test_assumed TO {worker_role.name}")
+        run_sql(f"GRANT {worker_role.name} TO CURRENT_USER")
         try:
             with (
                 as_role(worker_role, "assuming", assume_role="pgqueue_test_assumed"),
@@ -126,9 +126,9 @@ class TestSessions:
                 worker_locks.end_session(later.connection, identity)
 
                 assert sql(later.connection, "SELECT current_user::text") == [("pgqueue_test_assumed",)]
-                assert here("SELECT 1 FROM pg_stat_activity WHERE pid = %s", [process_id]) == []
+                assert run_sql("SELECT 1 FROM pg_stat_activity WHERE pid = %s", [process_id]) == []
         finally:
-            here("DROP ROLE pgqueue_test_assumed")
+            run_sql("DROP ROLE pgqueue_test_assumed")
 
     def test_missing_table_error_mentions_search_path(self):
         def choose(connection, **signal):
@@ -152,14 +152,14 @@ class TestSessions:
 @pytest.fixture
 def latin():
     """Yield a connection to a database with LATIN1 encoding."""
-    here("CREATE DATABASE pgqueue_test_latin TEMPLATE template0 ENCODING LATIN1 LOCALE_PROVIDER libc LOCALE 'C'")
+    run_sql("CREATE DATABASE pgqueue_test_latin TEMPLATE template0 ENCODING LATIN1 LOCALE_PROVIDER libc LOCALE 'C'")
     try:
         with database_alias("latin") as connection:
             connection.settings_dict["NAME"] = "pgqueue_test_latin"
             call_command("migrate", "django_pgqueue", database="latin", verbosity=0)
             yield connection
     finally:
-        here("DROP DATABASE pgqueue_test_latin WITH (FORCE)")
+        run_sql("DROP DATABASE pgqueue_test_latin WITH (FORCE)")
 
 
 class TestLatin1:
@@ -229,7 +229,7 @@ class TestThroughPgBouncer:
 
                 wait_until(lambda: dead_children.recover(child), "the child's jobs to be recovered")
 
-            assert here("SELECT 1 FROM pg_stat_activity WHERE application_name = %s", [child.application_name])
+            assert run_sql("SELECT 1 FROM pg_stat_activity WHERE application_name = %s", [child.application_name])
 
     def test_timeout_error_mentions_exhausted_pool(self):
         with pgbouncer("transaction", pool_size=1) as url, database_alias("pooled") as pooled:

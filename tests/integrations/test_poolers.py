@@ -18,7 +18,7 @@ from django_pgqueue.monitoring import doctor
 from django_pgqueue.worker.supervisor.listener import Listener
 from tests.support.app import model_tasks, transaction_tasks
 from tests.support.app.worker_tasks import fail, leave_mark
-from tests.support.helpers import InThread, backend, database_alias, here, sql, wait_until, worker_config
+from tests.support.helpers import InThread, backend, database_alias, run_sql, sql, wait_until, worker_config
 from tests.support.pooler import pgbouncer
 from tests.support.session_state import LEFT, run_jobs_of_a_slot, state
 from tests.support.stand_ins import FakeChildren
@@ -88,7 +88,7 @@ def test_a_worker_leaves_a_shared_session_as_it_found_it(start_worker):
 
 def test_jobs_keep_the_poolers_settings(connect_tasks_through, caplog):
     def report():
-        return once(f"effect {next(numbers)}", list), here("SHOW search_path"), here("SHOW statement_timeout")
+        return once(f"effect {next(numbers)}", list), run_sql("SHOW search_path"), run_sql("SHOW statement_timeout")
 
     numbers = iter(range(3))
     with pgbouncer("transaction", pool_size=1, connect_query=CONNECT_QUERY) as url, caplog.at_level(logging.INFO):
@@ -166,7 +166,7 @@ def test_a_statement_is_cancelled_through_the_pooler(libpq):
         pooled.ensure_connection()
         raw = pooled.connection
         sleeping = InThread(lambda: raw.execute("SELECT pg_sleep(600)"))
-        wait_until(lambda: here("SELECT 1 FROM pg_stat_activity WHERE wait_event = 'PgSleep'"), "the statement")
+        wait_until(lambda: run_sql("SELECT 1 FROM pg_stat_activity WHERE wait_event = 'PgSleep'"), "the statement")
         wait_until(lambda: raw.info.transaction_status == psycopg.pq.TransactionStatus.ACTIVE, "libpq to notice")
 
         query_cancel.cancel_statement(pooled, raw)

@@ -10,7 +10,7 @@ from django_pgqueue import consume_once
 from django_pgqueue.messaging import consuming
 from django_pgqueue.models import ConsumedMessage
 from tests.support.app.models import Mark
-from tests.support.helpers import InThread, here, name_of, pid_of, wait_for_waiter
+from tests.support.helpers import InThread, name_of, pid_of, run_sql, wait_for_waiter
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
 
@@ -93,7 +93,7 @@ def test_the_record_is_in_the_database_of_the_transaction():
 def test_records_are_deleted_after_thirty_days(monkeypatch):
     ship(29)
     ship(31)
-    here("UPDATE django_pgqueue_consumedmessage SET consumed_at = now() - message_id::int * interval '1 day'")
+    run_sql("UPDATE django_pgqueue_consumedmessage SET consumed_at = now() - message_id::int * interval '1 day'")
     monkeypatch.setattr(consuming, "PRUNE_CHANCE", 1)
 
     ship(0)

@@ -17,7 +17,7 @@ from django_pgqueue.monitoring import health
 from django_pgqueue.testing import run_jobs
 from tests.support.app.worker_tasks import leave_mark
 from tests.support.documents import ROOT, blocks
-from tests.support.helpers import here, wait_until
+from tests.support.helpers import run_sql, wait_until
 from tests.support.packages import programs_with
 from tests.support.projects import Project, new_database
 from tests.support.workers import wait_for_status
@@ -184,16 +184,16 @@ class Shop:
 def simulate_hour_of_outage():
     """Move the outage into the past, probe by probe. Return how many probes there were."""
     probes = 0
-    while here("SELECT now() - paused_at < interval '1 hour' FROM django_pgqueue_pause") == [(True,)]:
+    while run_sql("SELECT now() - paused_at < interval '1 hour' FROM django_pgqueue_pause") == [(True,)]:
         before = releases()
-        here("UPDATE django_pgqueue_pause SET paused_at = paused_at - (probe_at - now()), probe_at = now()")
+        run_sql("UPDATE django_pgqueue_pause SET paused_at = paused_at - (probe_at - now()), probe_at = now()")
         probes += wait_until(lambda: releases() - before, "a probe")  # noqa: B023
     return probes
 
 
 def releases():
     """Count releases: a claim and its release each increment a job's version."""
-    return here("SELECT sum(claim_version / 2)::int FROM django_pgqueue_job WHERE queue_name = 'messages'")[0][0]
+    return run_sql("SELECT sum(claim_version / 2)::int FROM django_pgqueue_job WHERE queue_name = 'messages'")[0][0]
 
 
 @pytest.mark.extended
@@ -217,7 +217,7 @@ def test_messages_arrive_in_order_despite_broker_and_worker_crashes(rabbit, arri
     checks = {check.name: check for check in health.run_checks(health.Scope.for_backend(task_backends["default"]))}
     assert JobAttempt.objects.count() == attempts
     rabbit.start()
-    here("UPDATE django_pgqueue_pause SET probe_at = now()")
+    run_sql("UPDATE django_pgqueue_pause SET probe_at = now()")
 
     shop.publish_backlog()
     first.signal_child(signal.SIGKILL)

@@ -1,7 +1,7 @@
 """``make mutants`` finds the guards in the source, and its lists are current."""
 
 from tests.mutants import guards, subjects
-from tests.support.helpers import here
+from tests.support.helpers import run_sql
 
 MODULE = '''
 """Not SQL: WHERE a AND b."""
@@ -30,8 +30,8 @@ def test_a_mutant_lacks_exactly_one_guard(db):
     found = guards.find("a.py", module)
     marked = guards.mark(module, found).split('"')[1]
 
-    assert here(marked) == [([1, 3],)]
-    assert [here(guards.remove(marked, guard))[0][0] for guard in found] == [[3], [1], [1, 2, 3], [1, 3, 4]]
+    assert run_sql(marked) == [([1, 3],)]
+    assert [run_sql(guards.remove(marked, guard))[0][0] for guard in found] == [[3], [1], [1, 2, 3], [1, 3, 4]]
 
 
 def test_the_listed_guards_and_tests_exist():

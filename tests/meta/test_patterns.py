@@ -13,7 +13,7 @@ import pytest
 from django_pgqueue.models import Effect, Job
 from tests.support.app.models import Mark
 from tests.support.documents import DOCS, ROOT, blocks
-from tests.support.helpers import PATIENCE_SECONDS, here, wait_until
+from tests.support.helpers import PATIENCE_SECONDS, run_sql, wait_until
 from tests.support.workers import RECOVERING, barrier, expire_leases, wait_for_mark
 
 pytestmark = [pytest.mark.system, pytest.mark.django_db(transaction=True)]
@@ -188,7 +188,7 @@ def start_shop(tmp_path, smtp, start_worker):
     yield start
     for worker in workers:
         worker.kill_all()
-    here("DROP TABLE IF EXISTS shop_approval, shop_outgoingemail")
+    run_sql("DROP TABLE IF EXISTS shop_approval, shop_outgoingemail")
 
 
 def jobs(name):
@@ -197,15 +197,15 @@ def jobs(name):
 
 def count_paused():
     query = "SELECT count(*) FROM pg_locks JOIN pg_database ON oid = database WHERE datname = current_database()"
-    return here(f"{query} AND locktype = 'advisory' AND (classid, objid) = (0, 1) AND NOT granted")[0][0]
+    return run_sql(f"{query} AND locktype = 'advisory' AND (classid, objid) = (0, 1) AND NOT granted")[0][0]
 
 
 def test_every_pattern_survives_a_killed_worker(start_shop, smtp):
     with barrier(1):
         worker = start_shop()
-        here("SELECT pgqueue_enqueue('shop.tasks.start')")
+        run_sql("SELECT pgqueue_enqueue('shop.tasks.start')")
         wait_until(jobs("onboard").filter(status="pending", snoozes=1, attempts=0).exists, "the sleep to free its slot")
-        here("SELECT pgqueue_enqueue('shop.ledger.forward_entry', '[3, 100]')")
+        run_sql("SELECT pgqueue_enqueue('shop.ledger.forward_entry', '[3, 100]')")
         wait_for_mark("exported small")
         # Three days pass.
         Effect.objects.filter(key="onboard:7:pause").update(result=0)
@@ -221,7 +221,7 @@ def test_every_pattern_survives_a_killed_worker(start_shop, smtp):
     worker = start_shop()
     wait_until(jobs("decide").filter(args=[1], attempts=0).run_now)
     wait_until(lambda: not Job.objects.exclude(status="done").exists(), "all jobs to succeed")
-    here("SELECT pgqueue_enqueue('shop.tasks.finish')")
+    run_sql("SELECT pgqueue_enqueue('shop.tasks.finish')")
     wait_until(lambda: "refused-admin@example.com" in smtp.recipients, "the error report")
     assert worker.stop() == 0
 
@@ -236,7 +236,7 @@ def test_every_pattern_survives_a_killed_worker(start_shop, smtp):
         "exported small": 1,
         "exported large": 20,
     }
-    assert here("SELECT answer FROM shop_approval ORDER BY id") == [("yes",), ("",)]
+    assert run_sql("SELECT answer FROM shop_approval ORDER BY id") == [("yes",), ("",)]
 
     assert jobs("post_entry").get().lane == "order:account:3"
 
@@ -247,6 +247,6 @@ def test_every_pattern_survives_a_killed_worker(start_shop, smtp):
     assert (large, note.strip()) == (bytes(range(256)) * 5_000, "naïve")
     assert "archive@example.com" in smtp.recipients
     assert sorted(jobs("send_email").values_list("status", flat=True)) == ["done", "failed"]  # none for the report
-    assert here("SELECT count(*) FROM shop_outgoingemail") == [(1,)]
-    stored = [here(f"SELECT to_jsonb(t)::text FROM django_pgqueue_{table} AS t") for table in ("job", "jobattempt")]
+    assert run_sql("SELECT count(*) FROM shop_outgoingemail") == [(1,)]
+    stored = [run_sql(f"SELECT to_jsonb(t)::text FROM django_pgqueue_{table} AS t") for table in ("job", "jobattempt")]
     assert "a-secret-token" not in json.dumps(stored)

@@ -3,7 +3,7 @@
 import psycopg
 import pytest
 
-from tests.support.helpers import InThread, here, wait_until
+from tests.support.helpers import InThread, run_sql, wait_until
 from tests.support.proxy import Proxy
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -22,7 +22,7 @@ def client(proxy):
 
 
 def marks():
-    return here("SELECT note FROM app_mark ORDER BY note")
+    return run_sql("SELECT note FROM app_mark ORDER BY note")
 
 
 def leave_mark(client, note):
@@ -48,11 +48,11 @@ def test_blackholed_connection_stays_unresponsive(proxy, client):
     proxy.forward()
 
     assert asking.is_running
-    assert here("SELECT state FROM pg_stat_activity WHERE pid = %s", [backend]) == [("idle",)]
+    assert run_sql("SELECT state FROM pg_stat_activity WHERE pid = %s", [backend]) == [("idle",)]
     proxy.reset_blackholed()
     with pytest.raises(psycopg.OperationalError):
         asking.result()
-    wait_until(lambda: not here("SELECT 1 FROM pg_stat_activity WHERE pid = %s", [backend]), "the backend to exit")
+    wait_until(lambda: not run_sql("SELECT 1 FROM pg_stat_activity WHERE pid = %s", [backend]), "the backend to exit")
 
 
 @pytest.mark.system

@@ -18,7 +18,7 @@ from django_pgqueue.models import Job
 from django_pgqueue.models.calls import Call, call_of, with_json_text
 from tests.support.admin_pages import make_job
 from tests.support.app import admin_tasks
-from tests.support.helpers import backend, here
+from tests.support.helpers import backend, run_sql
 
 
 def call(name, *args, **kwargs):
@@ -98,7 +98,7 @@ def test_any_json_can_be_read(column):
     documents = ["null", "1", '"text"', "[[1], {}]", '{"a": [1]}', "9" * 5_000, "[" * 3_000 + "]" * 3_000]
 
     for document in documents:
-        here(f"UPDATE django_pgqueue_job SET {column} = %s", [document])
+        run_sql(f"UPDATE django_pgqueue_job SET {column} = %s", [document])
         text = str(call_of(with_json_text(Job.objects.all()).get()))
 
         assert text.startswith("log_in(")

@@ -8,7 +8,7 @@ from django_pgqueue.models import Job
 from django_pgqueue.testing import run_jobs
 from tests.support.app.tasks import nothing
 from tests.support.app.worker_tasks import fail
-from tests.support.helpers import claim_one, here
+from tests.support.helpers import claim_one, run_sql
 
 CLAMPED_YEARS = {"infinity": 9999, "294276-12-31": 9999, "-infinity": 1, "4713-01-01 BC": 1}
 WHILE_RUNNING = ("started_at", "claimed_at", "lease_until")
@@ -29,7 +29,7 @@ def extreme_job(request, column):
         run_jobs()
     if column in WHILE_RUNNING:
         claim_one()
-    here(f"UPDATE django_pgqueue_job SET {column} = %s", [request.param])
+    run_sql(f"UPDATE django_pgqueue_job SET {column} = %s", [request.param])
     return result, CLAMPED_YEARS[request.param]
 
 
@@ -52,7 +52,7 @@ def test_orm_admin_and_commands_show_the_clamped_timestamp(extreme_job, column, 
 def test_clamped_timestamp_is_valid_in_extreme_time_zones(timestamp, settings, admin):
     settings.TIME_ZONE = "Pacific/Kiritimati" if timestamp[0] in "i2" else "Pacific/Niue"
     nothing.enqueue()
-    here("UPDATE django_pgqueue_job SET available_at = %s", [timestamp])
+    run_sql("UPDATE django_pgqueue_job SET available_at = %s", [timestamp])
 
     assert admin.get(reverse("admin:django_pgqueue_job_changelist"), {"status": "pending"}).status_code == 200
 
@@ -60,7 +60,7 @@ def test_clamped_timestamp_is_valid_in_extreme_time_zones(timestamp, settings, a
 @pytest.mark.parametrize("timestamp", ["infinity", "294276-12-31"])
 def test_admin_renders_a_pause_with_an_extreme_end(timestamp, admin):
     call_command("pgqueue", "pause", "email")
-    here("UPDATE django_pgqueue_pause SET until = %s", [timestamp])
+    run_sql("UPDATE django_pgqueue_pause SET until = %s", [timestamp])
 
     for page in ("", "job/", "pause/"):
         assert admin.get(f"/admin/django_pgqueue/{page}").status_code == 200

@@ -22,8 +22,17 @@ from django_pgqueue.models.querysets import Changed
 from django_pgqueue.testing import run_jobs
 from tests.support.app import action_tasks as tasks
 from tests.support.app import option_tasks
-from tests.support.helpers import PATIENCE_SECONDS, backend, claim_one, enqueue, here, make_due, second_connection, sql
-from tests.support.limits import DAILY, ERROR, ONE, ORDER, admit, end, enqueue_in, run_next
+from tests.support.helpers import (
+    PATIENCE_SECONDS,
+    backend,
+    claim_one,
+    enqueue,
+    make_due,
+    run_sql,
+    second_connection,
+    sql,
+)
+from tests.support.limits import DAILY, ERROR, ONE, ORDER, admit, enqueue_in, finish_job, run_next
 
 pytestmark = pytest.mark.django_db
 
@@ -43,7 +52,7 @@ def claim_all(**options):
 
 
 def database_time():
-    return here("SELECT clock_timestamp()")[0][0]
+    return run_sql("SELECT clock_timestamp()")[0][0]
 
 
 def test_for_task():
@@ -70,7 +79,7 @@ def test_for_task_takes_the_name_of_a_function():
 
 def test_a_retry_runs_now_with_its_attempts():
     job_id = enqueue()
-    end(claim_one().claim, Retried, 3_600, ERROR)
+    finish_job(claim_one().claim, Retried, 3_600, ERROR)
     before = database_time()
 
     assert get(job_id).run_now() == Changed(1, 0, 0)
@@ -97,14 +106,14 @@ def test_a_job_that_runs_now_waits_for_its_group(lane):
     assert get(scheduled).run_now()
 
     assert claim_all() == []
-    end(running.claim)
+    finish_job(running.claim)
     assert claim_all() == [scheduled]
 
 
 @pytest.mark.parametrize("lane", [DAILY, Group("order:a", rate=1, seconds=86_400.0)])
 def test_a_retry_that_runs_now_waits_for_its_rate(lane):
     job_id = enqueue(group=lane)
-    end(claim_one().claim, Retried, 7 * 86_400, ERROR)
+    finish_job(claim_one().claim, Retried, 7 * 86_400, ERROR)
 
     assert get(job_id).run_now()
 
@@ -237,7 +246,7 @@ def test_copies_run_in_order_and_are_not_copied_again(monkeypatch):
         while claimed := Job.objects.claim("worker", 10):
             [job] = claimed
             notes.append(get(job.id).args[1])
-            end(job.claim)
+            finish_job(job.claim)
 
     assert Job.objects.filter(status="done").run_again(finish_the_copies) == Changed(3, 0, 0)
     assert notes == [0, 1, 2]
@@ -315,7 +324,7 @@ def test_a_spread_makes_jobs_due_evenly_and_in_order(options, monkeypatch):
 def test_a_spread_does_not_let_jobs_overtake_a_dead_letter_that_stopped_their_order():
     first, stopping = enqueue(), enqueue(group=(lane := ORDER._replace(waits=True)))
     for job in Job.objects.claim("worker", 2):
-        end(job.claim, Failed, ERROR)
+        finish_job(job.claim, Failed, ERROR)
     enqueue(group=lane)
 
     Job.objects.requeue(spread="1h")

@@ -5,7 +5,7 @@ import pytest
 from django_pgqueue.models import Job, search, slices
 from django_pgqueue.models.search import Search
 from tests.support.admin_pages import make_job, new_job
-from tests.support.helpers import here
+from tests.support.helpers import run_sql
 
 TASKS = "tests.support.app.admin_tasks"
 JOBS = {
@@ -90,7 +90,7 @@ def test_any_text_is_a_valid_search(find):
 
 
 def test_unreadable_row_does_not_stop_a_search(find):
-    here("UPDATE django_pgqueue_job SET args = %s WHERE id = 900", [f"[123, {'9' * 5_000}]"])
+    run_sql("UPDATE django_pgqueue_job SET args = %s WHERE id = 900", [f"[123, {'9' * 5_000}]"])
 
     assert find("order_id:123") == {"keyword", "nested"}
 

@@ -17,7 +17,7 @@ from django_pgqueue.models.stats import BriefReader, read, read_tasks
 from django_pgqueue.worker.ipc.stats_pipe import StatsReader, StatsSender
 from django_pgqueue.worker.maintenance.session import MaintenanceSession
 from django_pgqueue.worker.maintenance.stats_writer import StatsWriter
-from tests.support.helpers import claim_one, enqueue, enqueue_jobs, here, worker_config
+from tests.support.helpers import claim_one, enqueue, enqueue_jobs, run_sql, worker_config
 from tests.support.monitoring import append, fail
 
 
@@ -43,7 +43,7 @@ def test_worker_counts_outcomes_and_appends_one_row(start_worker):
     assert found == {"add": (3, 0, 0, 3, 3), "refuse_order": (0, 1, 1, 2, 2)}
     assert Figures.objects.count() == 1
     sums = "SELECT task_path, sum(done), sum(retried), sum(failed) FROM django_pgqueue_ended GROUP BY 1 ORDER BY 2"
-    assert here(sums) == [
+    assert run_sql(sums) == [
         ("tests.support.app.tasks.refuse_order", 0, 1, 1),
         ("tests.support.app.tasks.add", 3, 0, 0),
     ]
@@ -66,7 +66,7 @@ def test_a_queue_has_the_slots_of_the_live_workers_that_serve_it(db):
         worker = Worker.objects.create(
             name=f"worker {index}", process_id=1, concurrency=10**index, serves={"named": named, "excluded": excluded}
         )
-        here(
+        run_sql(
             "UPDATE django_pgqueue_worker SET seen_at = seen_at - %s * interval '1 s' WHERE id = %s",
             [seconds, worker.pk],
         )
@@ -196,10 +196,10 @@ def test_the_views_keep_their_buckets_and_list_expired_jobs_separately(db):
     counters.of("default", "shop.tasks.remind").expired = 4
     statistics.append(connections["default"], counters)
 
-    [(ran, waited)] = here("SELECT ran::text, waited::text FROM django_pgqueue_ended")
+    [(ran, waited)] = run_sql("SELECT ran::text, waited::text FROM django_pgqueue_ended")
 
     assert (json.loads(ran), waited) == ({f"{bound:g}": 2 for bound in BUCKET_BOUNDS}, "{}")
-    assert here("SELECT task_path, expired FROM django_pgqueue_expired") == [("shop.tasks.remind", 4)]
+    assert run_sql("SELECT task_path, expired FROM django_pgqueue_expired") == [("shop.tasks.remind", 4)]
 
 
 def test_a_task_is_summarized_over_its_queues(db):
@@ -247,12 +247,12 @@ def test_counters_from_before_migrate_are_written_afterwards():
     counters = TaskCounters()
     counters.of("default", "shop.tasks.send_receipt").done = 2
     writer.add(counters)
-    here("ALTER TABLE django_pgqueue_figures RENAME TO not_there_yet")
+    run_sql("ALTER TABLE django_pgqueue_figures RENAME TO not_there_yet")
     try:
         with pytest.raises(psycopg.errors.UndefinedTable):
             writer.append()
     finally:
-        here("ALTER TABLE not_there_yet RENAME TO django_pgqueue_figures")
+        run_sql("ALTER TABLE not_there_yet RENAME TO django_pgqueue_figures")
 
     writer.append()
     writer.append()  # nothing is left

@@ -8,7 +8,7 @@ from django_pgqueue.models import Job
 from django_pgqueue.monitoring.prometheus import StatsCollector
 from django_pgqueue.problems import find_problems
 from tests.support.admin_pages import OVERVIEW, rows_of, text_of
-from tests.support.helpers import claim_one, expire_lease, here
+from tests.support.helpers import claim_one, expire_lease, run_sql
 from tests.support.limits import ORDER, RATE, TWO, admit, distinct, enqueue_in
 from tests.support.monitoring import register_fake_worker
 
@@ -68,7 +68,7 @@ def test_view_metrics_command_problems_and_overview_agree(admin, capsys):
 
     call_command("pgqueue", "stats")
 
-    assert here("SELECT due, blocked, oldest_seconds > 0 FROM django_pgqueue_queues_now") == [(2, 3, True)]
+    assert run_sql("SELECT due, blocked, oldest_seconds > 0 FROM django_pgqueue_queues_now") == [(2, 3, True)]
     gauges = {
         s.name: s.value for m in StatsCollector().collect() for s in m.samples if s.labels.get("queue") == "email"
     }

@@ -12,7 +12,7 @@ from django.utils import timezone
 from django_pgqueue.db.workers import SILENT_AFTER_SECONDS
 from django_pgqueue.models import Job, LaneCall, Schedule, ScheduleProgress, Worker
 from tests.support.documents import DOCS, blocks
-from tests.support.helpers import claim_one, enqueue, here, row
+from tests.support.helpers import claim_one, enqueue, row, run_sql
 from tests.support.limits import DAILY, ORDER, run_next
 from tests.support.maintenance import stepped_maintenance
 from tests.support.monitoring import findings, problems, register_fake_worker, run_checks
@@ -31,12 +31,12 @@ STORED_TIMES = {
 
 
 def set_clock_back(by):
-    here("ALTER TABLE django_pgqueue_schedule DISABLE TRIGGER pgqueue_schedule_written")
+    run_sql("ALTER TABLE django_pgqueue_schedule DISABLE TRIGGER pgqueue_schedule_written")
     try:
         for model, names in STORED_TIMES.items():
             model.objects.update(**{name: F(name) + by for name in names})
     finally:
-        here("ALTER TABLE django_pgqueue_schedule ENABLE TRIGGER pgqueue_schedule_written")
+        run_sql("ALTER TABLE django_pgqueue_schedule ENABLE TRIGGER pgqueue_schedule_written")
 
 
 def follow_the_manual():

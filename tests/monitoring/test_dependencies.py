@@ -8,7 +8,7 @@ from django_pgqueue.monitoring.wait_reasons import queue_position, wait_reason
 from django_pgqueue.testing import run_jobs
 from tests.support.admin_pages import OVERVIEW, numbers_of, text_of
 from tests.support.app.tasks import add
-from tests.support.helpers import here
+from tests.support.helpers import run_sql
 from tests.support.monitoring import problems, register_fake_worker, register_old_worker, run_checks
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("in_english")]
@@ -21,7 +21,7 @@ def test_a_long_wait_for_dependencies_is_counted_but_raises_no_alarm(admin):
     add.using(depends_on=[part], queue_name="email").enqueue(1, 2)
     add.using(depends_on=[part], queue_name="email", order_key="account:7").enqueue(1, 2)
     add.using(depends_on=[part], queue_name="email", run_after=3_600).enqueue(1, 2)
-    here(
+    run_sql(
         "UPDATE django_pgqueue_job SET available_at = available_at - interval '1 day', created_at = '2020-01-01'"
         " WHERE available_at <= now()"
     )

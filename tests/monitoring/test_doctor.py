@@ -14,7 +14,7 @@ from django_pgqueue import Quota
 from django_pgqueue.db.monitoring.diagnostics import Settings, Table
 from django_pgqueue.monitoring import doctor
 from tests.support.admin_pages import make_attempt, make_job
-from tests.support.helpers import claim_one, enqueue, here, pid_of, second_connection, sql
+from tests.support.helpers import claim_one, enqueue, pid_of, run_sql, second_connection, sql
 from tests.support.monitoring import findings, make_due_since, register_fake_worker
 from tests.support.schedules import make_schedule
 
@@ -95,13 +95,13 @@ def test_old_snapshot_is_reported_only_with_many_dead_rows(monkeypatch):
 def test_missing_and_unused_indexes_are_reported():
     register_fake_worker()
     enqueue()
-    here("CREATE INDEX custom_index ON django_pgqueue_job (created_at)")
-    here("ALTER INDEX pgqueue_job_dead RENAME TO pgqueue_job_dead_old")
+    run_sql("CREATE INDEX custom_index ON django_pgqueue_job (created_at)")
+    run_sql("ALTER INDEX pgqueue_job_dead RENAME TO pgqueue_job_dead_old")
     try:
         found = findings()
     finally:
-        here("ALTER INDEX pgqueue_job_dead_old RENAME TO pgqueue_job_dead")
-        here("DROP INDEX custom_index")
+        run_sql("ALTER INDEX pgqueue_job_dead_old RENAME TO pgqueue_job_dead")
+        run_sql("DROP INDEX custom_index")
 
     assert "pgqueue_job_dead is missing" in found["missing_index"].text
     assert found["unused_index"].severity == "info"
@@ -112,11 +112,11 @@ def test_invalid_index_is_reported():
     enqueue()
     enqueue()
     with pytest.raises(Exception, match="duplicated"):
-        here("CREATE UNIQUE INDEX CONCURRENTLY half_made ON django_pgqueue_job (status)")
+        run_sql("CREATE UNIQUE INDEX CONCURRENTLY half_made ON django_pgqueue_job (status)")
     try:
         found = findings()
     finally:
-        here("DROP INDEX half_made")
+        run_sql("DROP INDEX half_made")
 
     assert found["invalid_index"].remedy == "REINDEX INDEX CONCURRENTLY half_made"
 
@@ -125,19 +125,19 @@ def test_leftover_of_interrupted_reindex_is_to_be_dropped():
     enqueue()
     enqueue()
     with pytest.raises(Exception, match="duplicated"):
-        here("CREATE UNIQUE INDEX CONCURRENTLY pgqueue_job_dead_ccnew ON django_pgqueue_job (status)")
+        run_sql("CREATE UNIQUE INDEX CONCURRENTLY pgqueue_job_dead_ccnew ON django_pgqueue_job (status)")
 
-    here(findings()["invalid_index"].remedy)
+    run_sql(findings()["invalid_index"].remedy)
 
     assert "invalid_index" not in findings()
 
 
 def test_table_outside_the_job_tables_schema_is_reported():
-    here("CREATE SCHEMA front; SET search_path = front, public; ALTER TABLE django_pgqueue_totals SET SCHEMA front")
+    run_sql("CREATE SCHEMA front; SET search_path = front, public; ALTER TABLE django_pgqueue_totals SET SCHEMA front")
     try:
         [problem] = doctor.examine("default")
     finally:
-        here("ALTER TABLE django_pgqueue_totals SET SCHEMA public; RESET search_path; DROP SCHEMA front")
+        run_sql("ALTER TABLE django_pgqueue_totals SET SCHEMA public; RESET search_path; DROP SCHEMA front")
 
     assert problem.remedy == "ALTER TABLE front.django_pgqueue_totals SET SCHEMA public"
 
@@ -145,12 +145,12 @@ def test_table_outside_the_job_tables_schema_is_reported():
 def test_table_autovacuum_settings_are_reported():
     register_fake_worker()
     enqueue()
-    here("ALTER TABLE django_pgqueue_job SET (autovacuum_enabled = false, autovacuum_vacuum_scale_factor = 0.2)")
+    run_sql("ALTER TABLE django_pgqueue_job SET (autovacuum_enabled = false, autovacuum_vacuum_scale_factor = 0.2)")
     try:
         found = [problem.text for problem in doctor.examine("default") if problem.kind == "autovacuum"]
     finally:
-        here("ALTER TABLE django_pgqueue_job RESET (autovacuum_enabled)")
-        here("ALTER TABLE django_pgqueue_job SET (autovacuum_vacuum_scale_factor = 0.01)")
+        run_sql("ALTER TABLE django_pgqueue_job RESET (autovacuum_enabled)")
+        run_sql("ALTER TABLE django_pgqueue_job SET (autovacuum_vacuum_scale_factor = 0.01)")
 
     assert found == [
         "Autovacuum is disabled for django_pgqueue_job.",
@@ -200,11 +200,11 @@ def test_paused_quota_is_informational(run_command):
 
 def test_unapplied_migrations_suppress_other_checks():
     [(app, latest)] = MigrationLoader(connection).graph.leaf_nodes("django_pgqueue")
-    here("DELETE FROM django_migrations WHERE app = %s AND name = %s", [app, latest])
+    run_sql("DELETE FROM django_migrations WHERE app = %s AND name = %s", [app, latest])
     try:
         [problem] = doctor.examine("default")
     finally:
-        here("INSERT INTO django_migrations (app, name, applied) VALUES (%s, %s, clock_timestamp())", [app, latest])
+        run_sql("INSERT INTO django_migrations (app, name, applied) VALUES (%s, %s, clock_timestamp())", [app, latest])
 
     assert problem.text == f"There are unapplied migrations: {latest}."
     assert problem.remedy == "Run manage.py migrate"
@@ -214,16 +214,16 @@ def test_doctor_works_for_unprivileged_role():
     """As on a managed database: it owns nothing, and may only read and write the tables."""
     register_fake_worker()
     enqueue()
-    here("CREATE ROLE plain")
-    here("GRANT SELECT ON ALL TABLES IN SCHEMA public TO plain")
-    here("REVOKE SELECT ON django_migrations FROM plain")
+    run_sql("CREATE ROLE plain")
+    run_sql("GRANT SELECT ON ALL TABLES IN SCHEMA public TO plain")
+    run_sql("REVOKE SELECT ON django_migrations FROM plain")
     try:
-        here("SET ROLE plain")
+        run_sql("SET ROLE plain")
         found = findings()
     finally:
-        here("RESET ROLE")
-        here("REVOKE ALL ON ALL TABLES IN SCHEMA public FROM plain")
-        here("DROP ROLE plain")
+        run_sql("RESET ROLE")
+        run_sql("REVOKE ALL ON ALL TABLES IN SCHEMA public FROM plain")
+        run_sql("DROP ROLE plain")
         connections["default"].close()
 
     assert found == {}
@@ -265,15 +265,15 @@ def test_a_job_that_failed_in_two_ways_is_reported_once_with_its_last_error():
 def test_a_sequence_that_is_behind_its_table_is_reported_with_the_fix(may_read_sequences):
     job_id = enqueue()
     assert "sequence" not in findings()
-    here("UPDATE django_pgqueue_job SET id = id + 1000 WHERE id = %s", [job_id])
+    run_sql("UPDATE django_pgqueue_job SET id = id + 1000 WHERE id = %s", [job_id])
 
     with transaction.atomic():
         if not may_read_sequences:
-            here("CREATE ROLE pgqueue_test_doctor; GRANT ALL ON ALL TABLES IN SCHEMA public TO pgqueue_test_doctor")
-            here("SET LOCAL ROLE pgqueue_test_doctor")
+            run_sql("CREATE ROLE pgqueue_test_doctor; GRANT ALL ON ALL TABLES IN SCHEMA public TO pgqueue_test_doctor")
+            run_sql("SET LOCAL ROLE pgqueue_test_doctor")
         [problem] = doctor._sequences(connection)
         transaction.set_rollback(True)
-    here(problem.remedy.partition("run ")[2])
+    run_sql(problem.remedy.partition("run ")[2])
 
     assert "sequence" not in findings()
     assert enqueue() == job_id + 1001

@@ -8,8 +8,8 @@ from django_pgqueue.models import Job, LaneFloor
 from django_pgqueue.models.tables import queue_models
 from django_pgqueue.monitoring import doctor
 from tests.support.app import tasks
-from tests.support.helpers import claim_one, enqueue, here
-from tests.support.limits import admit, end
+from tests.support.helpers import claim_one, enqueue, run_sql
+from tests.support.limits import admit, finish_job
 from tests.support.monitoring import findings
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -26,7 +26,7 @@ def follow_advice(kind):
     found = problems(kind)
     assert found
     for problem in found:
-        here(problem.remedy.partition(", run ")[2])
+        run_sql(problem.remedy.partition(", run ")[2])
     assert not problems(kind)
 
 
@@ -37,7 +37,7 @@ def run_all():
         admit()
         job = claim_one()
         seen.append(Job.objects.get(pk=job.id).args[0])
-        end(job.claim)
+        finish_job(job.claim)
     return seen
 
 
@@ -54,12 +54,12 @@ def test_new_jobs_keep_their_order_after_the_sequence_is_repaired(position, call
     running = claim_one() if call == "deferred" else None
     for version in range(1, 6):
         replacing.enqueue(version, 0)
-    here(f"SELECT setval('django_pgqueue_job_id_seq', {position}) FROM django_pgqueue_job")
+    run_sql(f"SELECT setval('django_pgqueue_job_id_seq', {position}) FROM django_pgqueue_job")
 
     follow_advice("sequence")
     ordered.enqueue(6, 0)
     if running:
-        end(running.claim)
+        finish_job(running.claim)
 
     assert run_all() == [5, 6]
 
@@ -75,12 +75,12 @@ def test_the_repaired_sequence_is_past_the_cursor_of_a_group_whose_jobs_were_del
 
 def test_repeating_the_repair_does_not_reissue_ids():
     enqueue()
-    here("ALTER SEQUENCE django_pgqueue_job_id_seq RESTART")
+    run_sql("ALTER SEQUENCE django_pgqueue_job_id_seq RESTART")
     statement = findings()["sequence"].remedy.partition(", run ")[2]
-    here(statement)
+    run_sql(statement)
     Job.objects.filter(pk=(deleted := enqueue())).delete()
 
-    here(statement)
+    run_sql(statement)
 
     assert enqueue() > deleted
 
@@ -92,23 +92,23 @@ def test_repeating_the_repair_does_not_reissue_ids():
 def full_table(monkeypatch):
     monkeypatch.setattr(doctor, "MIN_BLOAT_BYTES", 40_000)
     monkeypatch.setattr(doctor, "MANY_DEAD_ROWS", 100)
-    here("TRUNCATE django_pgqueue_job CASCADE")
+    run_sql("TRUNCATE django_pgqueue_job CASCADE")
     tasks.add.enqueue_many([(1, 2)] * 3_000)
-    here("REINDEX TABLE django_pgqueue_job")
+    run_sql("REINDEX TABLE django_pgqueue_job")
     vacuum()
     yield
-    here("TRUNCATE django_pgqueue_job CASCADE")
+    run_sql("TRUNCATE django_pgqueue_job CASCADE")
     reset_counters()
 
 
 def vacuum():
-    here("SELECT pg_stat_force_next_flush()")
-    here("VACUUM (ANALYZE, TRUNCATE false) django_pgqueue_job")
+    run_sql("SELECT pg_stat_force_next_flush()")
+    run_sql("VACUUM (ANALYZE, TRUNCATE false) django_pgqueue_job")
 
 
 def reset_counters():
-    here("SELECT pg_stat_force_next_flush()")
-    here("SELECT pg_stat_reset_single_table_counters('django_pgqueue_job'::regclass)")
+    run_sql("SELECT pg_stat_force_next_flush()")
+    run_sql("SELECT pg_stat_reset_single_table_counters('django_pgqueue_job'::regclass)")
 
 
 def about_jobs(kind):
@@ -120,7 +120,9 @@ def about_jobs(kind):
 def test_a_full_table_and_its_indexes_are_not_bloated_after_statistics_are_lost(full_table, event):
     reset_counters()
     if event == "pg_upgrade":  # before PostgreSQL 18, it doesn't copy the planner's statistics either
-        here("UPDATE pg_class SET relpages = 0, reltuples = -1 WHERE relname ~ 'pgqueue_job' AND relkind IN ('r', 'i')")
+        run_sql(
+            "UPDATE pg_class SET relpages = 0, reltuples = -1 WHERE relname ~ 'pgqueue_job' AND relkind IN ('r', 'i')"
+        )
 
     assert about_jobs("bloat") == []
 
@@ -128,16 +130,16 @@ def test_a_full_table_and_its_indexes_are_not_bloated_after_statistics_are_lost(
 @pytest.mark.system
 def test_a_few_dead_rows_are_not_a_majority_after_statistics_are_lost(full_table):
     reset_counters()
-    here("UPDATE django_pgqueue_job SET priority = 1 WHERE mod(id, 10) = 0")
-    here("SELECT pg_stat_force_next_flush()")
+    run_sql("UPDATE django_pgqueue_job SET priority = 1 WHERE mod(id, 10) = 0")
+    run_sql("SELECT pg_stat_force_next_flush()")
 
     assert about_jobs("dead_rows") == []
 
 
 @pytest.mark.system
 def test_large_arguments_are_not_bloat(full_table):
-    here("TRUNCATE django_pgqueue_job CASCADE")
-    [(text,)] = here("SELECT string_agg(md5(n::text), '') FROM generate_series(1, 2000) AS n")
+    run_sql("TRUNCATE django_pgqueue_job CASCADE")
+    [(text,)] = run_sql("SELECT string_agg(md5(n::text), '') FROM generate_series(1, 2000) AS n")
     tasks.add.enqueue_many([(text, "")] * 10)
     vacuum()
 
@@ -147,7 +149,7 @@ def test_large_arguments_are_not_bloat(full_table):
 @pytest.mark.system
 @pytest.mark.parametrize("is_reset", [False, True])
 def test_real_bloat_is_reported_until_the_table_is_rewritten(full_table, is_reset):
-    here("TRUNCATE django_pgqueue_job CASCADE")
+    run_sql("TRUNCATE django_pgqueue_job CASCADE")
     with transaction.atomic():  # No other session's snapshot can keep vacuum from removing these rows.
         tasks.add.enqueue_many([(1, 2)] * 3_000)
         transaction.set_rollback(True)
@@ -156,7 +158,7 @@ def test_real_bloat_is_reported_until_the_table_is_rewritten(full_table, is_rese
         reset_counters()
     found = about_jobs("bloat")
 
-    here("VACUUM FULL django_pgqueue_job")
+    run_sql("VACUUM FULL django_pgqueue_job")
 
     assert any(text.startswith("django_pgqueue_job uses") for text in found)
     assert any(text.startswith("The index pgqueue_job_pending uses") for text in found)
@@ -170,23 +172,23 @@ NEW_OWNER = '"pgqueue new owner"'
 
 
 def give_tables(role, names):
-    here("; ".join(f"ALTER TABLE {name} OWNER TO {role}" for name in names))
+    run_sql("; ".join(f"ALTER TABLE {name} OWNER TO {role}" for name in names))
 
 
 def give_functions(role):
-    for (name,) in here("SELECT oid::regprocedure::text FROM pg_proc WHERE proname ~ '^pgqueue_'"):
-        here(f"ALTER FUNCTION {name} OWNER TO {role}")
+    for (name,) in run_sql("SELECT oid::regprocedure::text FROM pg_proc WHERE proname ~ '^pgqueue_'"):
+        run_sql(f"ALTER FUNCTION {name} OWNER TO {role}")
 
 
 def views():
-    return [name for (name,) in here("SELECT viewname FROM pg_views WHERE viewname ~ '^django_pgqueue_'")]
+    return [name for (name,) in run_sql("SELECT viewname FROM pg_views WHERE viewname ~ '^django_pgqueue_'")]
 
 
 @pytest.fixture
 def old_owner():
     """An ordinary role that owns all of the queue's objects."""
     with transaction.atomic():
-        here(f"CREATE ROLE pgqueue_old_owner; CREATE ROLE {NEW_OWNER}; GRANT CREATE ON SCHEMA public TO {NEW_OWNER}")
+        run_sql(f"CREATE ROLE pgqueue_old_owner; CREATE ROLE {NEW_OWNER}; GRANT CREATE ON SCHEMA public TO {NEW_OWNER}")
         give_tables("pgqueue_old_owner", TABLES + views())
         give_functions("pgqueue_old_owner")
         yield "pgqueue_old_owner"
@@ -198,7 +200,7 @@ def use_queue():
         for version in range(2):
             replacing.enqueue(version, 0)
         for view in views():
-            here(f"TABLE {view}")
+            run_sql(f"TABLE {view}")
         return run_all()
 
 
@@ -216,13 +218,13 @@ def test_the_queue_works_again_after_an_incomplete_change_of_owner_is_repaired(o
         give_tables(old_owner, ["django_pgqueue_lanecall"])
     if forgotten == "the sequence":
         give_functions(old_owner)
-        here(f"GRANT ALL ON ALL TABLES IN SCHEMA public TO {old_owner}")
+        run_sql(f"GRANT ALL ON ALL TABLES IN SCHEMA public TO {old_owner}")
     with pytest.raises(ProgrammingError, match="permission denied"):
         use_queue()
 
     follow_advice("owner")
 
-    here(f"SET LOCAL ROLE {NEW_OWNER}")
+    run_sql(f"SET LOCAL ROLE {NEW_OWNER}")
     schema.install(connection)  # as a migration does
     assert use_queue() == [1]
 
@@ -238,7 +240,7 @@ def test_the_queue_works_again_after_an_incomplete_change_of_owner_is_repaired(o
 )
 def test_another_owner_that_has_access_is_not_reported(old_owner, grant):
     give_tables(NEW_OWNER, TABLES)
-    here(grant)
+    run_sql(grant)
 
     assert not problems("owner")
     assert use_queue() == [1]

@@ -21,9 +21,9 @@ from tests.support.helpers import (
     claim_of,
     claim_one,
     enqueue,
-    here,
     make_due,
     row,
+    run_sql,
     second_connection,
     sql,
     wait_until,
@@ -91,7 +91,9 @@ class TestWorkers:
 
         assert "'removed'" in run_checks()["workers"].message
 
-        here("UPDATE django_pgqueue_job SET available_at = clock_timestamp() + interval '1 h' WHERE id = %s", [job_id])
+        run_sql(
+            "UPDATE django_pgqueue_job SET available_at = clock_timestamp() + interval '1 h' WHERE id = %s", [job_id]
+        )
         assert run_checks()["workers"].ok
 
     def test_check_can_be_limited_to_queues(self):
@@ -182,7 +184,7 @@ class TestJobs:
             "done": "status = 'done', finished_at = now()",
             "future": "available_at = clock_timestamp() + interval '1 h'",
         }
-        here(f"UPDATE django_pgqueue_job SET {changes[status]} WHERE id = %s", [job_id])
+        run_sql(f"UPDATE django_pgqueue_job SET {changes[status]} WHERE id = %s", [job_id])
 
         assert "No jobs are waiting" in run_checks()["jobs"].message
 
@@ -193,7 +195,7 @@ class TestHangingTasks:
         """Let all four slots of a worker have been in the same jobs for two hours; return the jobs."""
         register_fake_worker("host:1:a")
         claims = [claim_one(f"host:1:a:{child}:b/1") for child in (2, 2, 3, 3) if enqueue()]
-        here("UPDATE django_pgqueue_job SET claimed_at = claimed_at - interval '2 h'")
+        run_sql("UPDATE django_pgqueue_job SET claimed_at = claimed_at - interval '2 h'")
         return [claim.id for claim in claims]
 
     def test_fails_if_all_slots_are_stuck_while_jobs_wait(self, all_slots):
@@ -210,13 +212,13 @@ class TestHangingTasks:
 
     def test_passes_while_one_slot_takes_new_jobs(self, all_slots):
         enqueue()
-        here("UPDATE django_pgqueue_job SET claimed_at = now() WHERE id = %s", [all_slots[2]])
+        run_sql("UPDATE django_pgqueue_job SET claimed_at = now() WHERE id = %s", [all_slots[2]])
 
         assert run_checks()["jobs"].ok
 
     def test_slots_of_another_worker_do_not_count(self, all_slots):
         enqueue()
-        here("UPDATE django_pgqueue_job SET claimed_by = 'host:1:ab:2:b/1' WHERE id = %s", [all_slots[2]])
+        run_sql("UPDATE django_pgqueue_job SET claimed_by = 'host:1:ab:2:b/1' WHERE id = %s", [all_slots[2]])
 
         assert run_checks()["jobs"].ok
 
@@ -231,7 +233,7 @@ class TestUnknownTasks:
     def postpone_unknown_job(self, created_for=999, **changes):
         """Have a worker postpone a job of an unknown task that was enqueued *created_for* seconds ago."""
         job_id = enqueue(task_path="tests.support.app.tasks.deleted", **changes)
-        here(
+        run_sql(
             "UPDATE django_pgqueue_job SET created_at = created_at - make_interval(secs => %s) WHERE id = %s",
             [created_for, job_id],
         )
@@ -364,7 +366,7 @@ class TestCommand:
 
         name = f"pgqueue health {os.getpid()}"
         ours = "SELECT count(*) FROM pg_stat_activity WHERE application_name = %s"
-        wait_until(lambda: here(ours, [name]) == [(0,)], "its connection to be gone")
+        wait_until(lambda: run_sql(ours, [name]) == [(0,)], "its connection to be gone")
 
 
 @contextmanager

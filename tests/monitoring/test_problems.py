@@ -29,8 +29,8 @@ from tests.support.helpers import (
     enqueue,
     enqueue_jobs,
     expire_lease,
-    here,
     pid_of,
+    run_sql,
     second_connection,
     sql,
     wait_until,
@@ -76,7 +76,7 @@ def test_healthy_queue_reports_all_well():
     assert [(problem.kind, problem.text) for problem in problems()] == [
         ("all_well", "No problems found. 1 worker is running, and there is no backlog.")
     ]
-    assert here("SHOW enable_seqscan") == [("on",)]
+    assert run_sql("SHOW enable_seqscan") == [("on",)]
 
 
 def test_failing_task_is_reported_with_exception():
@@ -102,7 +102,7 @@ def test_failures_count_only_for_dead_letters_and_retrying_jobs():
     [task] = health.failing_tasks(connection, 3_600)
 
     assert (task.failures, task.dead_letters) == (2, 1)
-    plan = here(f"EXPLAIN {health.FAILING_SQL}", {"seconds": 3_600, "limit": health.SCANNED_ATTEMPTS})
+    plan = run_sql(f"EXPLAIN {health.FAILING_SQL}", {"seconds": 3_600, "limit": health.SCANNED_ATTEMPTS})
     assert "Full Join" in str(plan)
 
 
@@ -117,7 +117,7 @@ def test_frequently_failing_task_does_not_hide_others(status, attempt):
     Job.objects.filter(task_path="flood").update(
         status=status, attempts=attempt, finished_at=now if status == "failed" else None
     )
-    here(
+    run_sql(
         "INSERT INTO django_pgqueue_jobattempt (job_id, claim_version, attempt, outcome, counted, error_class,"
         " fingerprint, message, traceback, worker, started_at, ended_at)"
         " SELECT unnest(%s), 1, %s, 'error', true, 'OSError', 'flood', '', '', '', now(), now()",
@@ -226,7 +226,7 @@ def test_old_dead_letters_are_informational():
     register_fake_worker()
     enqueue(max_attempts=1, task_path="tests.support.app.tasks.refuse_order", args="[1]")
     run_jobs()
-    here("UPDATE django_pgqueue_jobattempt SET ended_at = ended_at - interval '2 h'")
+    run_sql("UPDATE django_pgqueue_jobattempt SET ended_at = ended_at - interval '2 h'")
 
     assert [(problem.kind, problem.severity) for problem in problems()] == [
         ("all_well", "success"),
@@ -244,7 +244,7 @@ def test_busy_worker_is_reported_while_jobs_wait():
         enqueue()
     for _ in range(4):
         claim_one("host:1:a:2:b/1")
-    here("UPDATE django_pgqueue_job SET claimed_at = claimed_at - interval '10 min' WHERE status = 'running'")
+    run_sql("UPDATE django_pgqueue_job SET claimed_at = claimed_at - interval '10 min' WHERE status = 'running'")
 
     [problem] = problems("busy_worker")
 
@@ -302,13 +302,13 @@ def test_locked_tables_suppress_other_problems(lock):
 
 def test_unprivileged_role_sees_lock_holder_but_not_its_state(lock):
     """For sessions of other roles, pg_stat_activity shows the name but not the state or timestamps."""
-    here("CREATE ROLE plain")
+    run_sql("CREATE ROLE plain")
     try:
-        here("SET ROLE plain")
+        run_sql("SET ROLE plain")
         problem = locked_tables("default")
     finally:
-        here("RESET ROLE")
-        here("DROP ROLE plain")
+        run_sql("RESET ROLE")
+        run_sql("DROP ROLE plain")
 
     assert f"session {lock} (state not visible to this role, application 'migrate')" in problem.text
 

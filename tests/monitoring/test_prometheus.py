@@ -26,7 +26,7 @@ from django_pgqueue.models import Job
 from django_pgqueue.monitoring import prometheus as exporter
 from tests.support.app.tasks import refuse_order
 from tests.support.documents import ROOT
-from tests.support.helpers import backend, claim_one, enqueue_jobs, here, wait_until
+from tests.support.helpers import backend, claim_one, enqueue_jobs, run_sql, wait_until
 from tests.support.monitoring import append, fail
 from tests.support.schedules import make_schedule
 
@@ -122,7 +122,7 @@ def test_token_works_with_login_required_middleware(settings):
 
 
 def test_unavailable_until_migrated():
-    here("DROP TABLE django_pgqueue_totals")
+    run_sql("DROP TABLE django_pgqueue_totals")
 
     assert Client().get("/metrics/", headers={"Authorization": f"Bearer {TOKEN}"}).status_code == 503
 
@@ -138,8 +138,8 @@ def counter_samples():
 
 
 def let_minutes_pass(minutes):
-    here("UPDATE django_pgqueue_figures SET at = at - %s * interval '1 min'", [minutes])
-    here(
+    run_sql("UPDATE django_pgqueue_figures SET at = at - %s * interval '1 min'", [minutes])
+    run_sql(
         "UPDATE django_pgqueue_totals SET until = until - %(minutes)s * interval '1 min', tasks = to_jsonb(ARRAY("
         " SELECT task || jsonb_build_object('seen_at', (task -> 'seen_at')::numeric - %(minutes)s * 60)"
         " FROM jsonb_array_elements(tasks) AS task))",

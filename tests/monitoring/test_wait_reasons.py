@@ -11,8 +11,8 @@ from django_pgqueue.core.keys import Group
 from django_pgqueue.core.outcomes import Claim, Failed, Held, Retried
 from django_pgqueue.models import Job, LaneCall
 from django_pgqueue.monitoring.wait_reasons import queue_position, wait_reason
-from tests.support.helpers import claim_jobs, claim_one, enqueue, here, row
-from tests.support.limits import ERROR, ORDER, RATE, TWO, admit, end
+from tests.support.helpers import claim_jobs, claim_one, enqueue, row, run_sql
+from tests.support.limits import ERROR, ORDER, RATE, TWO, admit, finish_job
 from tests.support.monitoring import register_fake_worker, run_checks
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("in_english")]
@@ -25,7 +25,7 @@ def reason_of(job_id):
 
 def age(*job_ids, minutes):
     """Backdate the claims of *job_ids*, and the creation of all jobs, by *minutes*."""
-    [(timestamp,)] = here("SELECT clock_timestamp() - make_interval(mins => %s)", [minutes])
+    [(timestamp,)] = run_sql("SELECT clock_timestamp() - make_interval(mins => %s)", [minutes])
     Job.objects.update(created_at=timestamp, available_at=timestamp)
     Job.objects.filter(pk__in=job_ids).update(claimed_at=timestamp)
 
@@ -42,7 +42,7 @@ def test_waiting_for_earlier_job():
     age(first, minutes=4)
     assert reason_of(second) == f"Waiting for job {first} of “customer:7”, which has been running for 4 min."
 
-    end(claim, Retried, 3_600.0, ERROR)
+    finish_job(claim, Retried, 3_600.0, ERROR)
     assert re.fullmatch(
         rf"Waiting for job {first} of “customer:7”, which runs again in (60|59) min.", reason_of(second)
     )
@@ -58,7 +58,7 @@ def test_waiting_for_cancelled_job_to_stop():
 
 def test_waiting_for_dead_letter():
     first, second = (enqueue(group=ORDER._replace(waits=True)) for _ in range(2))
-    end(claim_one().claim, Failed, ERROR)
+    finish_job(claim_one().claim, Failed, ERROR)
     admit()
 
     assert reason_of(second) == f"Waiting for failed job {first} of “customer:7” to be requeued or discarded."
@@ -79,7 +79,7 @@ def test_waiting_for_rate_limit():
     ids = [enqueue(group=RATE) for _ in range(4)]
     admit()
     for claim in claim_jobs(3):
-        end(claim)
+        finish_job(claim)
     admit()
 
     assert re.fullmatch(
@@ -190,7 +190,7 @@ def test_health_names_blocking_dead_letter():
     for lane in (ORDER, Group("order:customer:8")):
         for _ in range(2):
             enqueue(group=lane._replace(waits=True))
-        end(claim_one().claim, Failed, ERROR)
+        finish_job(claim_one().claim, Failed, ERROR)
 
     output = stall_for_two_hours()
 
@@ -201,7 +201,7 @@ def test_health_names_blocking_dead_letter():
 
 def test_health_does_not_suggest_requeue_on_key_conflict():
     enqueue(group=ORDER._replace(waits=True), job_key="k")
-    end(claim_one().claim, Failed, ERROR)
+    finish_job(claim_one().claim, Failed, ERROR)
     newer = enqueue(group=ORDER._replace(waits=True), job_key="k")
 
     assert f"cannot be requeued because job {newer} now has its key. Discard it" in stall_for_two_hours()
@@ -209,7 +209,7 @@ def test_health_does_not_suggest_requeue_on_key_conflict():
 
 def test_page_and_health_name_job_held_for_effect():
     held, waiting = (enqueue(group=ORDER._replace(waits=True)) for _ in range(2))
-    end(claim_one().claim, Held, "unknown")
+    finish_job(claim_one().claim, Held, "unknown")
     admit()
 
     assert reason_of(waiting).startswith(f"Waiting for job {held} of “customer:7”, which is held until its effect")
@@ -230,7 +230,7 @@ def test_rate_limited_group_is_not_stalled():
         enqueue(group=RATE._replace(seconds=86_400.0))
     admit()
     for claim in claim_jobs(3):
-        end(claim)
+        finish_job(claim)
     assert LaneCall.objects.filter(is_start=True).count() == 3
 
     assert stall_for_two_hours() == "No jobs are ready to run. 1 job is blocked by an order key or a limit."

@@ -16,7 +16,7 @@ from django_pgqueue.monitoring.doctor import examine
 from django_pgqueue.testing import advance_time, run_jobs
 from tests.support.app import quota_tasks as tasks
 from tests.support.app.worker_tasks import leave_mark
-from tests.support.helpers import backend, here, row, wait_until
+from tests.support.helpers import backend, row, run_sql, wait_until
 from tests.support.metered_api import metered_api
 from tests.support.pooler import pgbouncer
 from tests.support.workers import wait_for_status
@@ -30,7 +30,7 @@ PATIENT = HOURLY | {"max_wait": None}
 def wait_for_reservations(count):
     """Wait until *count* turns of HOURLY are reserved."""
     booked = "SELECT round(date_part('epoch', free_at - now()) / 3600) FROM django_pgqueue_quotastate"
-    wait_until(lambda: here(booked) == [(count,)], f"{count} reservations")
+    wait_until(lambda: run_sql(booked) == [(count,)], f"{count} reservations")
 
 
 def in_attempt(function, task_path="shop.tasks.call", snoozes=0):
@@ -57,7 +57,7 @@ class TestSnoozing:
     def test_a_job_trusts_a_long_backlog_only_after_several_snoozes(self):
         quota = Quota(**HOURLY, max_wait=0)
         quota.acquire()
-        here("UPDATE django_pgqueue_quotastate SET snoozed_until = now() + interval '500 hours'")
+        run_sql("UPDATE django_pgqueue_quotastate SET snoozed_until = now() + interval '500 hours'")
 
         assert all(1 <= snooze_hours(quota) <= 33 for _ in range(10))
         assert snooze_hours(quota, snoozes=4) == 500
@@ -115,7 +115,7 @@ class TestWaiting:
         tasks.acquire_atomically.enqueue(PATIENT)
         wait_for_reservations(4)
 
-        assert here("SELECT name FROM django_pgqueue_quotastate FOR UPDATE NOWAIT") == [("api",)]
+        assert run_sql("SELECT name FROM django_pgqueue_quotastate FOR UPDATE NOWAIT") == [("api",)]
         assert list(Job.objects.values_list("status", "snoozes")) == [("running", 0)] * 3
 
     def test_it_pauses_the_timeout(self, start_worker):
@@ -136,7 +136,7 @@ class TestWaiting:
         start_worker().wait_ready()
         Quota(**quota).acquire(0)
         # A pause that began just after each reservation, however slow the test is.
-        here(
+        run_sql(
             "CREATE FUNCTION pg_temp.pause() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN"
             " UPDATE django_pgqueue_quotastate SET paused_until = now() + '1h', paused_seconds = 3600,"
             " booked_until = now() + '1h', free_at = now() + '1h'; RETURN NULL; END$$;"
@@ -148,7 +148,7 @@ class TestWaiting:
             result = tasks.aacquire.enqueue(quota)
             wait_until(lambda: row(int(result.id), "status", "snoozes") == ("pending", 1), "the snooze")
         finally:
-            here("DROP FUNCTION pg_temp.pause() CASCADE")
+            run_sql("DROP FUNCTION pg_temp.pause() CASCADE")
 
         assert round((row(int(result.id), "available_at")[0] - timezone.now()).total_seconds() / 3_600) == 1
 
@@ -209,7 +209,7 @@ def test_behind_a_transaction_pooler_every_kind_of_task_reserves_and_pauses(star
 def test_a_worker_prunes_idle_quotas(start_worker):
     for name in ("idle", "recent"):
         Quota(name, "1/s").acquire()
-    here("UPDATE django_pgqueue_quotastate SET free_at = now() - interval '2 hours' WHERE name = 'idle'")
+    run_sql("UPDATE django_pgqueue_quotastate SET free_at = now() - interval '2 hours' WHERE name = 'idle'")
 
     assert start_worker("--burst").wait() == 0
 
@@ -226,23 +226,25 @@ def old_role():
     views = "queues_now ended expired cancelled"
     connection.ensure_connection()
     info = connection.connection.info
-    here(f"CREATE ROLE before_quotas LOGIN PASSWORD '{info.password}'")
+    run_sql(f"CREATE ROLE before_quotas LOGIN PASSWORD '{info.password}'")
     for privileges, names in [("SELECT, INSERT, UPDATE, DELETE", tables), ("SELECT", views)]:
-        here(f"GRANT {privileges} ON {', '.join(f'django_pgqueue_{name}' for name in names.split())} TO before_quotas")
-    here("GRANT SELECT ON auth_user, django_session, django_admin_log, django_content_type TO before_quotas")
+        run_sql(
+            f"GRANT {privileges} ON {', '.join(f'django_pgqueue_{name}' for name in names.split())} TO before_quotas"
+        )
+    run_sql("GRANT SELECT ON auth_user, django_session, django_admin_log, django_content_type TO before_quotas")
     password = f":{info.password}" if info.password else ""
     yield f"postgres://before_quotas{password}@/{info.dbname}?host={info.host}&port={info.port}"
-    here("RESET ROLE")
-    here("SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity WHERE usename = 'before_quotas'")
-    here("DROP OWNED BY before_quotas; DROP ROLE before_quotas")
+    run_sql("RESET ROLE")
+    run_sql("SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity WHERE usename = 'before_quotas'")
+    run_sql("DROP OWNED BY before_quotas; DROP ROLE before_quotas")
 
 
 def test_everything_else_works_without_a_grant_on_quotas(old_role, start_worker, admin):
     Quota(**HOURLY).pause("1h")
     old = tasks.acquire.enqueue(HOURLY, 0)
     run_jobs()
-    here("UPDATE django_pgqueue_job SET finished_at = now() - interval '1 year', created_at = '2000-01-01'")
-    here("SET ROLE before_quotas")
+    run_sql("UPDATE django_pgqueue_job SET finished_at = now() - interval '1 year', created_at = '2000-01-01'")
+    run_sql("SET ROLE before_quotas")
     plain, using_quota = tasks.acquire.enqueue(HOURLY, 0), tasks.acquire.enqueue(HOURLY)
 
     worker = start_worker("--burst", DATABASE_URL=old_role)

@@ -25,7 +25,7 @@ from django_pgqueue.worker.ipc.claim_table import ClaimTable
 from django_pgqueue.worker.ipc.protocol import WAKE, ClaimsLost
 from django_pgqueue.worker.slots.job import InFlightJob
 
-from .helpers import POLL_SECONDS, here, wait_until, worker_config
+from .helpers import POLL_SECONDS, run_sql, wait_until, worker_config
 from .stand_ins import ManualClock, SteppedSlots
 
 
@@ -165,7 +165,7 @@ class LoopDriver:
 
     def end_connection(self) -> None:
         """Terminate the loop's connection on the server."""
-        here("SELECT pg_terminate_backend(%s, 10000)", [self.session.connection.info.backend_pid])
+        run_sql("SELECT pg_terminate_backend(%s, 10000)", [self.session.connection.info.backend_pid])
 
     def refuse_connections(self, monkeypatch: Any) -> None:
         """Make new connections fail. The current one is not affected."""

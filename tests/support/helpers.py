@@ -153,7 +153,7 @@ def wait_for_sleeper(event: str = "PgSleep") -> int:
     then, an interruption would find nothing to cancel.
     """
     query = "SELECT pid FROM pg_stat_activity WHERE wait_event = %s AND datname = current_database()"
-    [(pid,)] = wait_until(lambda: here(query, [event]), "a statement that waits")
+    [(pid,)] = wait_until(lambda: run_sql(query, [event]), "a statement that waits")
     clients = filter(None, (reference() for reference in _clients))
     [client] = [each for each in clients if not each.closed and each.info.backend_pid == pid]
     wait_until(lambda: client.info.transaction_status == psycopg.pq.TransactionStatus.ACTIVE, "libpq to notice")
@@ -224,7 +224,7 @@ def sql(connection: Any, statement: str, parameters: Any = None) -> list[tuple]:
         return cursor.fetchall() if cursor.description else []
 
 
-def here(statement: str, parameters: Any = None) -> list[tuple]:
+def run_sql(statement: str, parameters: Any = None) -> list[tuple]:
     """Run a statement on the test's own connection."""
     return sql(connections["default"], statement, parameters)
 
@@ -362,16 +362,18 @@ def job_trigger(body: str, *, at_commit: bool = False) -> Iterator[None]:
     """Install a trigger that runs the PL/pgSQL *body* for each updated job, before the update or at COMMIT."""
     kind, when = ("CONSTRAINT TRIGGER", "AFTER") if at_commit else ("TRIGGER", "BEFORE")
     deferral = "DEFERRABLE INITIALLY DEFERRED" if at_commit else ""
-    here(f"CREATE FUNCTION pgqueue_test_trigger() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN {body} RETURN NEW; END$$")
-    here(
+    run_sql(
+        f"CREATE FUNCTION pgqueue_test_trigger() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN {body} RETURN NEW; END$$"
+    )
+    run_sql(
         f"CREATE {kind} pgqueue_test {when} UPDATE ON django_pgqueue_job {deferral} "
         "FOR EACH ROW EXECUTE FUNCTION pgqueue_test_trigger()"
     )
     try:
         yield
     finally:
-        here("DROP TRIGGER pgqueue_test ON django_pgqueue_job")
-        here("DROP FUNCTION pgqueue_test_trigger()")
+        run_sql("DROP TRIGGER pgqueue_test ON django_pgqueue_job")
+        run_sql("DROP FUNCTION pgqueue_test_trigger()")
 
 
 # ---- Other databases and backends

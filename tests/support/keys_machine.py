@@ -49,7 +49,7 @@ from django_pgqueue.worker.maintenance.admission_repair import AdmissionRepair
 
 from .app import model_tasks
 from .drivers import update_limits
-from .helpers import backend, database_alias, here, sql
+from .helpers import backend, database_alias, run_sql, sql
 from .keys_model import LIVE, NEVER, UNSUCCESSFUL, Kept, Model, NewLimits
 from .maintenance import stepped_maintenance
 
@@ -99,7 +99,7 @@ TABLES_SQL = f"SELECT tablename FROM pg_tables WHERE schemaname = '{ALIAS}' AND 
 
 @pytest.fixture
 def connection(settings, tmp_path, monkeypatch, clock):
-    here(CLOCK_SQL)
+    run_sql(CLOCK_SQL)
     monkeypatch.chdir(tmp_path)
     for name in ("FAN_OUT_SQL", "WINDOW_SQL"):  # so that a few dependencies take several checks
         assert str(checks.WINDOW_ROWS) in getattr(checks, name)
@@ -120,7 +120,7 @@ def connection(settings, tmp_path, monkeypatch, clock):
             yield connection
     finally:
         deploy(TASKS)
-        here(f"SET client_min_messages = warning; DROP SCHEMA {ALIAS} CASCADE; RESET client_min_messages")
+        run_sql(f"SET client_min_messages = warning; DROP SCHEMA {ALIAS} CASCADE; RESET client_min_messages")
 
 
 def deploy(tasks):

@@ -10,8 +10,8 @@ from django_pgqueue.db.limits import admission
 from django_pgqueue.models import Job, LaneCall
 from tests.support.helpers import (
     claim_one,
-    here,
     new_job,
+    run_sql,
 )
 from tests.support.rows import ago, insert, without_triggers
 
@@ -39,7 +39,8 @@ def admit(using=connection):
         return sorted(job.id for job in admission.admit(using, expects_groups=True).jobs)
 
 
-def end(claim, outcome=Succeeded, *details):
+def finish_job(claim, outcome=Succeeded, *details):
+    """Record the *outcome* of a claimed job, which must not have been lost."""
     result = Job.objects.settle([outcome(claim, *details)])
     assert not result.lost
 
@@ -47,13 +48,13 @@ def end(claim, outcome=Succeeded, *details):
 def run_next():
     """Run the next job of any group, and return its id."""
     job = claim_one()
-    end(job.claim)
+    finish_job(job.claim)
     return job.id
 
 
 def make_checks_due():
     """Make all future admission checks due now."""
-    LaneCall.objects.update(due_at=here("SELECT clock_timestamp()")[0][0])
+    LaneCall.objects.update(due_at=run_sql("SELECT clock_timestamp()")[0][0])
 
 
 def member(group, status="blocked", **columns):

@@ -9,7 +9,7 @@ from django_pgqueue.models import Figures, Worker
 from django_pgqueue.monitoring import doctor, health
 from django_pgqueue.problems import find_problems
 
-from .helpers import actor, enqueue_jobs, here
+from .helpers import actor, enqueue_jobs, run_sql
 
 
 def make_worker(name="web-1", using=None, **columns):
@@ -23,13 +23,13 @@ def append(minutes_ago=0, queue_name="default", task_path="shop.tasks.send_recei
     for name, count in counts.items():
         setattr(counters.of(queue_name, task_path), name, count)
     row = Figures.objects.create(tasks=json.loads(counters.to_json()))
-    here("UPDATE django_pgqueue_figures SET at = at - %s * interval '1 min' WHERE id = %s", [minutes_ago, row.pk])
+    run_sql("UPDATE django_pgqueue_figures SET at = at - %s * interval '1 min' WHERE id = %s", [minutes_ago, row.pk])
 
 
 def fail(count=1, minutes_ago=0, **changes):
     """Create dead letters."""
     ids = enqueue_jobs(count, **changes)
-    here(
+    run_sql(
         "UPDATE django_pgqueue_job SET status = 'failed', finished_at = clock_timestamp() - %s * interval '1 min'"
         " WHERE id = ANY(%s)",
         [minutes_ago, ids],
@@ -53,7 +53,7 @@ def register_fake_worker(
     with actor() as connection:
         serves = json.dumps({"named": named, "excluded": excluded})
         report_worker(connection, WorkerReport(name, hostname, 1, backend, "*", serves, 4, seconds_since_loop))
-    here(
+    run_sql(
         "UPDATE django_pgqueue_worker SET seen_at = seen_at - make_interval(secs => %s) WHERE name = %s",
         [seconds_since_seen, name],
     )
@@ -61,7 +61,7 @@ def register_fake_worker(
 
 def make_due_since(job_id, seconds):
     """Make a job due since *seconds* ago."""
-    here(DUE, [seconds, job_id])
+    run_sql(DUE, [seconds, job_id])
 
 
 def findings():

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from django.db import transaction
 
-from .helpers import database_alias, here, sql, wait_until
+from .helpers import database_alias, run_sql, sql, wait_until
 
 APP = "django_pgqueue"
 
@@ -15,10 +15,10 @@ APP = "django_pgqueue"
 @pytest.fixture
 def empty_schema():
     """Yield a connection whose search_path is an empty schema in the test database."""
-    here("CREATE SCHEMA migrating")
+    run_sql("CREATE SCHEMA migrating")
     with database_alias("migrating", options="-c search_path=migrating") as elsewhere:
         yield elsewhere
-    here("SET client_min_messages = warning; DROP SCHEMA migrating CASCADE; RESET client_min_messages")
+    run_sql("SET client_min_messages = warning; DROP SCHEMA migrating CASCADE; RESET client_min_messages")
 
 
 FORMAT_2 = "0014_list_indexes"

@@ -3,7 +3,7 @@
 import pytest
 from django.db import connections
 
-from .helpers import here
+from .helpers import run_sql
 
 
 class WorkerRole:
@@ -15,7 +15,7 @@ class WorkerRole:
         self.url = url
 
     def alter(self, what):
-        here(f"ALTER ROLE pgqueue_test_worker {what}")
+        run_sql(f"ALTER ROLE pgqueue_test_worker {what}")
 
 
 @pytest.fixture
@@ -23,11 +23,11 @@ def worker_role():
     """A role for workers, whose settings and limits may be changed."""
     connections["default"].ensure_connection()
     info = connections["default"].connection.info
-    here(f"CREATE ROLE pgqueue_test_worker LOGIN PASSWORD '{info.password}'")
-    here("GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO pgqueue_test_worker")
+    run_sql(f"CREATE ROLE pgqueue_test_worker LOGIN PASSWORD '{info.password}'")
+    run_sql("GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO pgqueue_test_worker")
     password = f":{info.password}" if info.password else ""
     place = f"/{info.dbname}?host={info.host}&port={info.port}"
     yield WorkerRole(f"postgres://pgqueue_test_worker{password}@{place}")
-    here("SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity WHERE usename = 'pgqueue_test_worker'")
-    here("DROP OWNED BY pgqueue_test_worker")
-    here("DROP ROLE pgqueue_test_worker")
+    run_sql("SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity WHERE usename = 'pgqueue_test_worker'")
+    run_sql("DROP OWNED BY pgqueue_test_worker")
+    run_sql("DROP ROLE pgqueue_test_worker")

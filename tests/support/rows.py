@@ -11,7 +11,7 @@ from django.utils import timezone
 
 from django_pgqueue.models import Job, JobAttempt
 
-from .helpers import InThread, here, new_job, second_connection, sql, wait_until
+from .helpers import InThread, new_job, run_sql, second_connection, sql, wait_until
 
 HOUR = 3_600
 
@@ -64,7 +64,7 @@ def locked(*pks: Any, model: type[Model] = Job, mode: str = "SHARE") -> Iterator
     with second_connection() as other:
         sql(other, "BEGIN")
         assert len(sql(other, query, [list(pks)])) == len(pks)
-        here("SET lock_timeout = '1s'")
+        run_sql("SET lock_timeout = '1s'")
         yield
 
 
@@ -87,8 +87,8 @@ def while_committing(change: Callable[[], Any], action: Callable[[], Any]) -> An
 
 @contextmanager
 def without_triggers() -> Iterator[None]:
-    here("SET session_replication_role = replica")
+    run_sql("SET session_replication_role = replica")
     try:
         yield
     finally:
-        here("RESET session_replication_role")
+        run_sql("RESET session_replication_role")

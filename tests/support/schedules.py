@@ -13,7 +13,7 @@ from django_pgqueue.worker.maintenance.burst_scheduler import BurstScheduler
 from django_pgqueue.worker.maintenance.scheduler import Scheduler
 
 from .app.tasks import nothing
-from .helpers import here, worker_config, worker_session
+from .helpers import run_sql, worker_config, worker_session
 
 MINUTE = timedelta(minutes=1)
 RARELY = timedelta(days=300)  # so that no tick becomes due during a test
@@ -73,7 +73,7 @@ class SchedulingWorker:
 
     def miss_heartbeats(self):
         """Appear dead to other workers, as if killed or suspended."""
-        here("UPDATE django_pgqueue_worker SET seen_at = seen_at - interval '1 min' WHERE name = %s", [self.name])
+        run_sql("UPDATE django_pgqueue_worker SET seen_at = seen_at - interval '1 min' WHERE name = %s", [self.name])
 
     def work(self):
         """Run the scheduler until it is idle, and return the seconds until its next step."""
@@ -96,7 +96,7 @@ def make_schedule(using=None, **columns):
 def make_tick(name, *, ago=timedelta(0)):
     """Set the schedule's next tick to the latest one that is at least *ago* in the past, and return it."""
     chosen = Schedule.objects.get(name=name)
-    [(now,)] = here("SELECT clock_timestamp()")
+    [(now,)] = run_sql("SELECT clock_timestamp()")
     tick = chosen.timing.latest(chosen.timing.next(now - ago - timedelta(days=800)), now - ago)
     ScheduleProgress.objects.filter(schedule=chosen).update(next_at=tick)
     return tick

@@ -3,7 +3,7 @@
 from django.db import connection
 
 from .app.models import Mark
-from .helpers import here
+from .helpers import run_sql
 
 
 def iterate():
@@ -16,7 +16,7 @@ def copy_out():
 
 
 def copy_in():
-    here("CREATE TEMPORARY TABLE slow (a int, b text DEFAULT pg_sleep(61))")
+    run_sql("CREATE TEMPORARY TABLE slow (a int, b text DEFAULT pg_sleep(61))")
     with connection.cursor() as cursor, cursor.copy("COPY slow (a) FROM STDIN") as copy:
         copy.write_row([1])
 
@@ -28,7 +28,7 @@ def execute_many(rows):
 
 
 SLOW_QUERIES = {
-    "execute": lambda: here("SELECT pg_sleep(61)"),
+    "execute": lambda: run_sql("SELECT pg_sleep(61)"),
     "executemany": lambda: execute_many(2),
     "large executemany": lambda: execute_many(2_000),
     "iterator": iterate,

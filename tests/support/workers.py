@@ -22,7 +22,7 @@ from tests.settings import database_url
 from .app.models import Mark
 from .app.worker_tasks import write_after_reading
 from .forks import ForkedProcess
-from .helpers import PATIENCE_SECONDS, expire_lease, here, new_job, row, second_connection, wait_until
+from .helpers import PATIENCE_SECONDS, expire_lease, new_job, row, run_sql, second_connection, wait_until
 from .process_groups import signal_group
 
 ROOT = Path(__file__).resolve().parent.parent.parent
@@ -211,7 +211,7 @@ class _Barrier:
 
 def sleeping_supervisors():
     """The process ids of the supervisors that hold the idle lock for all queues."""
-    found = here(
+    found = run_sql(
         "SELECT application_name FROM pg_stat_activity JOIN pg_locks USING (pid) WHERE locktype = 'advisory'"
         " AND granted AND objid = %s AND application_name ~ '^pgqueue (listener|bell) '"
         " AND database = (SELECT oid FROM pg_database WHERE datname = current_database())",
@@ -222,7 +222,7 @@ def sleeping_supervisors():
 
 def take_over(job_id: int) -> None:
     """Transfer a running job to another worker, with a long lease."""
-    here(
+    run_sql(
         "UPDATE django_pgqueue_job SET claim_version = 7, claimed_by = 'another worker',"
         " lease_until = now() + interval '1 hour' WHERE id = %s",
         [job_id],
@@ -235,7 +235,7 @@ def expire_leases() -> None:
         "SELECT FROM pg_stat_activity WHERE datname = current_database() AND state <> 'idle'"
         " AND application_name ~ '^pgqueue (child|maintenance) '"
     )
-    wait_until(lambda: not here(f"SELECT EXISTS ({busy})")[0][0], "the killed workers' statements to end")
+    wait_until(lambda: not run_sql(f"SELECT EXISTS ({busy})")[0][0], "the killed workers' statements to end")
     for job_id in Job.objects.filter(status="running").values_list("pk", flat=True):
         expire_lease(job_id)
 
@@ -266,7 +266,7 @@ def listener() -> tuple[int, str, bool] | None:
 
     There can be two listeners after a connection is lost without the server noticing, but only one holds the lock.
     """
-    found = here(
+    found = run_sql(
         "SELECT pid, state, backend_xmin IS NULL FROM pg_stat_activity JOIN pg_locks USING (pid)"
         " WHERE datname = current_database() AND application_name LIKE 'pgqueue listener%%'"
         " AND locktype = 'advisory' AND granted AND objid >= %s",
@@ -313,7 +313,7 @@ class PipeControlledJob:
 @contextmanager
 def trigger_barrier(key: int) -> Iterator[_Barrier]:
     """A `barrier` for triggers: ``pgqueue_test_is_held()`` returns, without blocking, whether *key* is held."""
-    here(
+    run_sql(
         "CREATE FUNCTION pgqueue_test_is_held() RETURNS bool LANGUAGE sql VOLATILE AS"
         f" $$SELECT EXISTS (SELECT FROM pg_locks WHERE locktype = 'advisory' AND objid = {key})$$"
     )
@@ -321,7 +321,7 @@ def trigger_barrier(key: int) -> Iterator[_Barrier]:
         with barrier(key) as lock:
             yield lock
     finally:
-        here("DROP FUNCTION pgqueue_test_is_held()")
+        run_sql("DROP FUNCTION pgqueue_test_is_held()")
 
 
 CLAIM, SUCCESS = "SET status = 'running'", "SET status = 'done'"  # fragments that identify the statements
@@ -330,7 +330,7 @@ CLAIM, SUCCESS = "SET status = 'running'", "SET status = 'done'"  # fragments th
 def child_is_blocked_in(statement: str) -> bool:
     """Whether a control loop's *statement* is waiting in a trigger at a `trigger_barrier`."""
     return bool(
-        here(
+        run_sql(
             "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'PgSleep'"
             " AND application_name LIKE 'pgqueue child%%' AND position(%s IN query) > 0",
             [statement],

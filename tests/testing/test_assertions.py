@@ -22,7 +22,7 @@ from django_pgqueue.testing import (
 )
 from tests.support.app import tasks
 from tests.support.app.models import Mark
-from tests.support.helpers import backend, enqueue, here
+from tests.support.helpers import backend, enqueue, run_sql
 
 pytestmark = pytest.mark.django_db
 TASKS = "tests.support.app.tasks"
@@ -188,7 +188,7 @@ def test_capture_is_not_readable_inside_its_block():
 
 def test_capture_does_not_hide_a_database_error():
     with pytest.raises(DataError), transaction.atomic(), capture_jobs():
-        here("SELECT 1/0")
+        run_sql("SELECT 1/0")
 
 
 @pytest.mark.django_db(databases=["default", "other"])

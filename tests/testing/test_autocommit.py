@@ -12,7 +12,7 @@ from django_pgqueue.exceptions import TransactionLeftOpen
 from django_pgqueue.testing import arun_jobs, run_jobs
 from tests.support.app import tasks
 from tests.support.app.models import Mark
-from tests.support.helpers import here
+from tests.support.helpers import run_sql
 
 SUCCESSFUL, READY = TaskResultStatus.SUCCESSFUL, TaskResultStatus.READY
 
@@ -63,7 +63,7 @@ class AutocommitTests:
     def test_raw_sql_error_rolls_back_one_statement(self):
         def action():
             with suppress(DatabaseError):
-                here("SELECT 1/0")
+                run_sql("SELECT 1/0")
 
         self.assert_succeeds(action)
 
@@ -125,14 +125,14 @@ class AutocommitTests:
     def test_atomic_task_cannot_continue_after_a_database_error(self):
         def action():
             with suppress(DatabaseError):
-                here("SELECT 1/0")
+                run_sql("SELECT 1/0")
 
         self.assert_fails(action, DatabaseError, task=tasks.act_atomically)
 
     def test_atomic_task_commits_after_a_nested_rollback(self):
         def action():
             with suppress(DatabaseError), transaction.atomic():
-                here("SELECT 1/0")
+                run_sql("SELECT 1/0")
 
         self.assert_succeeds(action, task=tasks.act_atomically)
 

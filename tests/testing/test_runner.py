@@ -18,7 +18,7 @@ from django_pgqueue.models import Job
 from django_pgqueue.testing import arun_jobs, run_jobs
 from tests.support.app import tasks
 from tests.support.app.models import Mark
-from tests.support.helpers import backend, enqueue, here, row
+from tests.support.helpers import backend, enqueue, row, run_sql
 
 SUCCESSFUL, FAILED, READY = TaskResultStatus.SUCCESSFUL, TaskResultStatus.FAILED, TaskResultStatus.READY
 
@@ -55,7 +55,7 @@ def test_results_are_in_execution_order(db):
 def test_each_attempt_is_returned(db):
     result = act(lambda: 1 / 0, max_attempts=3)
     tasks.ACTS["backoff"] = lambda error, task_result: 0
-    here("""UPDATE django_pgqueue_job SET task_path = 'tests.support.app.tasks.act_with_backoff'""")
+    run_sql("""UPDATE django_pgqueue_job SET task_path = 'tests.support.app.tasks.act_with_backoff'""")
 
     ran = run_jobs()
 
@@ -191,7 +191,7 @@ def test_another_backend_is_rejected(alias):
 
 def test_a_database_error_in_a_task_does_not_break_the_tests_transaction(db):
     Mark.objects.create(note="before")
-    result = act(lambda: here("SELECT 1/0"), max_attempts=1)
+    result = act(lambda: run_sql("SELECT 1/0"), max_attempts=1)
 
     [ran] = run_jobs()
     Mark.objects.create(note="after")
@@ -214,7 +214,7 @@ def test_a_task_that_catches_its_database_error_has_succeeded(db):
     def action():
         try:
             with transaction.atomic():
-                here("SELECT 1/0")
+                run_sql("SELECT 1/0")
         except DatabaseError:
             Mark.objects.create(note="caught")
         return "went on"
@@ -228,7 +228,7 @@ def test_a_task_that_catches_its_database_error_has_succeeded(db):
 def test_swallowed_database_error_does_not_affect_later_jobs(db):
     def action():
         try:
-            here("SELECT 1/0")
+            run_sql("SELECT 1/0")
         except DatabaseError:
             return "error ignored"
 
@@ -277,7 +277,7 @@ class InTestCase(TestCase):
         self.assertEqual(marks(), ["order 1 confirmed"])
 
     def test_connection_is_usable_after_a_database_error(self):
-        act(lambda: here("SELECT 1/0"))
+        act(lambda: run_sql("SELECT 1/0"))
 
         run_jobs()
 

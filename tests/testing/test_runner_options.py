@@ -17,7 +17,7 @@ from django_pgqueue.registry import UnknownTask
 from django_pgqueue.testing import advance_time, arun_jobs, run_jobs
 from tests.support.app import reporting_tasks, tasks
 from tests.support.app.models import Mark
-from tests.support.helpers import enqueue, here, row
+from tests.support.helpers import enqueue, row, run_sql
 
 variable = ContextVar("variable", default="unset")
 IN_BOTH_MODES = pytest.mark.parametrize(
@@ -75,8 +75,8 @@ def test_a_job_that_cannot_be_called_raises(db, changes, error):
 
 def test_a_result_that_the_database_rejects_raises(db):
     tasks.echo.enqueue(13)
-    here("SET CONSTRAINTS ALL IMMEDIATE")
-    here("ALTER TABLE django_pgqueue_job ADD CONSTRAINT unlucky CHECK (return_value <> '13')")
+    run_sql("SET CONSTRAINTS ALL IMMEDIATE")
+    run_sql("ALTER TABLE django_pgqueue_job ADD CONSTRAINT unlucky CHECK (return_value <> '13')")
 
     with pytest.raises(RuntimeError, match="The database refused to store"):
         run_jobs(raise_errors=True)
@@ -175,7 +175,7 @@ def test_progress_and_metadata_are_stored(mode, name):
 
 @IN_BOTH_MODES
 def test_the_progress_of_a_failed_attempt_is_stored(mode):
-    tasks.ACTS["fail"] = lambda context: [context.progress(1, 2), here("SELECT 1/0")]
+    tasks.ACTS["fail"] = lambda context: [context.progress(1, 2), run_sql("SELECT 1/0")]
     tasks.act_with_context.using(max_attempts=1).enqueue("fail")
 
     [result] = run_jobs()
@@ -225,11 +225,11 @@ def test_isolate_undoes_a_jobs_changes_to_the_session_and_keeps_the_tests(db, st
         " current_setting('default_transaction_read_only'),"
         " ARRAY(SELECT relname::text FROM pg_class WHERE relnamespace = pg_my_temp_schema())"
     )
-    here("SET LOCAL app.tenant = 'of the test'; CREATE TEMP TABLE of_the_test ()")
-    before = here(state)
-    tasks.ACTS["change"] = lambda: here(statement) and None
+    run_sql("SET LOCAL app.tenant = 'of the test'; CREATE TEMP TABLE of_the_test ()")
+    before = run_sql(state)
+    tasks.ACTS["change"] = lambda: run_sql(statement) and None
     tasks.act.enqueue_many([["change"]] * 2)
 
     run_jobs(isolate=True, raise_errors=True)
 
-    assert here(state) == before
+    assert run_sql(state) == before

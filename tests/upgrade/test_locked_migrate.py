@@ -11,7 +11,7 @@ from django_pgqueue.db.ddl import schema_locks
 from django_pgqueue.migrations import _locking
 from django_pgqueue.migrations._repair import repair
 from tests.support.catalog import definitions
-from tests.support.helpers import InThread, here, pid_of, second_connection, sql, wait_for_waiter, wait_until
+from tests.support.helpers import InThread, pid_of, run_sql, second_connection, sql, wait_for_waiter, wait_until
 from tests.support.old_workers import APP
 from tests.support.old_workers import empty_schema as empty_schema
 
@@ -28,8 +28,8 @@ def migrate(database, target=None):
 @contextmanager
 def another_waiting_for(holder, name=""):
     def wait():
-        here("SET deadlock_timeout = '1h'; SET application_name = %s", [name])
-        here("SELECT pg_advisory_xact_lock(7)")
+        run_sql("SET deadlock_timeout = '1h'; SET application_name = %s", [name])
+        run_sql("SELECT pg_advisory_xact_lock(7)")
 
     sql(holder, "SELECT pg_advisory_lock(7)")
     waiter = InThread(wait)
@@ -88,7 +88,7 @@ def test_a_waiting_build_gives_the_remedy_unless_a_worker_blocks_it(monkeypatch,
     said = []
     monkeypatch.setattr(_locking, "FIRST_REPORT_SECONDS", 0.1)
     monkeypatch.setattr(_locking, "say", said.append)
-    here("DROP INDEX pgqueue_job_dead")
+    run_sql("DROP INDEX pgqueue_job_dead")
 
     with another_waiting_for(connection, name):
         migration = InThread(lambda: repair("default", verbosity=0))

@@ -17,8 +17,8 @@ from tests.support.helpers import (
     database_alias,
     enqueue,
     expire_lease,
-    here,
     pid_of,
+    run_sql,
     second_connection,
     sql,
     wait_for_waiter,
@@ -145,13 +145,13 @@ def test_lock_is_granted_although_transactions_always_overlap(overlapping, monke
     waiting = "SELECT 1 FROM pg_locks WHERE relation = %s::regclass AND waitstart < now() - interval '1 s'"
 
     def migrate():
-        here("SET lock_timeout = '10ms'; SET statement_timeout = '900ms'")
+        run_sql("SET lock_timeout = '10ms'; SET statement_timeout = '900ms'")
         with transaction.atomic():
             _locking.lock_tables(connection, [JOB])
-            return here(TIMEOUTS_SQL)
+            return run_sql(TIMEOUTS_SQL)
 
     migration = InThread(migrate)
-    wait_until(lambda: here(waiting, [JOB]) or not migration.is_running, "a long try")
+    wait_until(lambda: run_sql(waiting, [JOB]) or not migration.is_running, "a long try")
     sql(overlapping.sessions[0], "COMMIT")
 
     assert migration.result() == [("10ms", "900ms")]
@@ -182,7 +182,7 @@ def test_cancelling_the_statement_ends_the_migration(begin, monkeypatch):
     migration = InThread(lock_job_table)
     wait_for_waiter(holder)
 
-    here("SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE %s = ANY(pg_blocking_pids(pid))", [holder])
+    run_sql("SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE %s = ANY(pg_blocking_pids(pid))", [holder])
 
     with pytest.raises(OperationalError, match="user request"):
         migration.result()
@@ -219,13 +219,13 @@ def test_index_build_outlasts_the_roles_timeout_and_names_whom_it_waits_for(begi
     said = []
     monkeypatch.setattr(_locking, "FIRST_REPORT_SECONDS", 0.1)
     monkeypatch.setattr(_locking, "say", said.append)
-    here("DROP INDEX pgqueue_job_dead")
+    run_sql("DROP INDEX pgqueue_job_dead")
     backup = begin("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; SELECT 1")
 
     def migrate():
-        here("SET lock_timeout = '1ms'")
+        run_sql("SET lock_timeout = '1ms'")
         repair("default", verbosity=0)
-        return here("SHOW lock_timeout")
+        return run_sql("SHOW lock_timeout")
 
     migration = InThread(migrate)
     wait_until(lambda: said or not migration.is_running, "the report")

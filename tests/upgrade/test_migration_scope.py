@@ -19,7 +19,7 @@ from django_pgqueue.models import Job, Worker
 from django_pgqueue.models.tables import queue_models
 from django_pgqueue.monitoring import doctor
 from tests.support.catalog import catalog, definitions, exclusive_lock_timeouts
-from tests.support.helpers import InThread, here, new_job, sql
+from tests.support.helpers import InThread, new_job, run_sql, sql
 from tests.support.old_workers import APP
 from tests.support.old_workers import empty_schema as empty_schema
 from tests.support.releases import RELEASES
@@ -44,9 +44,9 @@ def migrate(database, target="latest"):
 @pytest.fixture
 def front():
     """An empty schema to put at the front of a search path."""
-    here("CREATE SCHEMA front")
+    run_sql("CREATE SCHEMA front")
     yield
-    here("RESET search_path; DROP SCHEMA front CASCADE")
+    run_sql("RESET search_path; DROP SCHEMA front CASCADE")
 
 
 @pytest.mark.history
@@ -123,7 +123,7 @@ def test_sqlmigrate_output_uses_the_job_tables_schema():
 
 def test_missing_sql_is_restored_in_the_job_tables_schema_with_short_locks(front):
     before = definitions(connection)
-    here("DROP FUNCTION pgqueue_lane CASCADE; SET search_path = front, public")
+    run_sql("DROP FUNCTION pgqueue_lane CASCADE; SET search_path = front, public")
 
     with exclusive_lock_timeouts(connection) as timeouts:
         repair("default")
@@ -147,10 +147,10 @@ def reported(kind):
 
 def test_doctor_knows_every_index_and_migrate_rebuilds_it():
     before = definitions(connection)
-    existing = [row for row in here(INDEXES_SQL) if row[0] != "django_pgqueue_job_pkey"]  # a foreign key needs it
+    existing = [row for row in run_sql(INDEXES_SQL) if row[0] != "django_pgqueue_job_pkey"]  # a foreign key needs it
     assert len(indexes.expected(connection, queue_models())) == len(existing) + 1
     for name, table, is_constraint in existing:
-        here(f"ALTER TABLE {table} DROP CONSTRAINT {name}" if is_constraint else f"DROP INDEX {name}")
+        run_sql(f"ALTER TABLE {table} DROP CONSTRAINT {name}" if is_constraint else f"DROP INDEX {name}")
     missing, output = reported("missing_index"), io.StringIO()
 
     call_command("migrate", stdout=output)
@@ -163,7 +163,7 @@ def test_doctor_knows_every_index_and_migrate_rebuilds_it():
 def test_invalid_indexes_are_rebuilt_and_the_others_are_kept():
     names = {"pgqueue_job_pending", "pgqueue_job_key", "pgqueue_worker_name", "django_pgqueue_job_pkey"}
     before, defined = catalog(connection), definitions(connection)
-    here("UPDATE pg_index SET indisvalid = false WHERE indexrelid::regclass::text = ANY(%s)", [list(names)])
+    run_sql("UPDATE pg_index SET indisvalid = false WHERE indexrelid::regclass::text = ANY(%s)", [list(names)])
     invalid = reported("invalid_index")
 
     emit_post_migrate_signal(0, False, "default")
@@ -174,7 +174,7 @@ def test_invalid_indexes_are_rebuilt_and_the_others_are_kept():
 
 def test_simultaneous_repairs_build_an_index_once(monkeypatch):
     before, output, both_found_it = definitions(connection), io.StringIO(), threading.Barrier(2)
-    here("DROP INDEX pgqueue_job_dead")
+    run_sql("DROP INDEX pgqueue_job_dead")
     alone = schema_locks.repairing_alone
     monkeypatch.setattr(schema_locks, "repairing_alone", lambda each: (both_found_it.wait(30), alone(each))[1])
 
@@ -187,7 +187,7 @@ def test_simultaneous_repairs_build_an_index_once(monkeypatch):
 
 def test_unique_index_that_cannot_be_rebuilt_fails_until_the_duplicates_are_gone():
     before = definitions(connection)
-    here("ALTER TABLE django_pgqueue_worker DROP CONSTRAINT pgqueue_worker_name")
+    run_sql("ALTER TABLE django_pgqueue_worker DROP CONSTRAINT pgqueue_worker_name")
     Worker.objects.bulk_create(Worker(name="w", hostname="h", process_id=1, concurrency=1) for _ in range(2))
 
     with pytest.raises(IntegrityError, match="pgqueue_worker_name"):
@@ -200,7 +200,7 @@ def test_unique_index_that_cannot_be_rebuilt_fails_until_the_duplicates_are_gone
 
 def test_repair_in_a_transaction_says_that_it_cannot_rebuild(capsys):
     with transaction.atomic():
-        here("DROP INDEX pgqueue_job_dead")
+        run_sql("DROP INDEX pgqueue_job_dead")
 
         repair("default")
 

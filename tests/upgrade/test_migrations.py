@@ -35,8 +35,8 @@ from tests.support.helpers import (
     InThread,
     claim_one,
     enqueue,
-    here,
     new_job,
+    run_sql,
     second_connection,
     sql,
     wait_until,
@@ -75,7 +75,7 @@ def test_no_migration_is_missing_under_another_language(language):
 
 
 def tables():
-    return {name for (name,) in here("SELECT tablename FROM pg_tables WHERE schemaname = 'migrating'")}
+    return {name for (name,) in run_sql("SELECT tablename FROM pg_tables WHERE schemaname = 'migrating'")}
 
 
 @pytest.mark.system
@@ -124,7 +124,7 @@ def enqueue_during_migration(connection, another):
         SELECT 1 FROM pg_locks WHERE relation = to_regclass('migrating.django_pgqueue_job') AND NOT granted
     """
     try:
-        wait_until(lambda: here(is_waited_for), "the migration to request an exclusive lock")
+        wait_until(lambda: run_sql(is_waited_for), "the migration to request an exclusive lock")
         sql(another, "SET lock_timeout = '5s'")
         OldWorker(another).enqueue()  # Must not queue behind the migration.
         sql(another, "SELECT count(*) FROM django_pgqueue_schedule")
@@ -138,7 +138,7 @@ def test_format_1_worker_runs_during_and_after_migration(empty_schema):
     MigrationExecutor(empty_schema).migrate([(APP, FORMAT_1)])
     tables = ("django_pgqueue_job", "django_pgqueue_jobattempt", "django_pgqueue_worker")
     files = "SELECT " + ", ".join(f"pg_relation_filenode('migrating.{table}')" for table in tables)
-    before = here(files)
+    before = run_sql(files)
     with second_connection("migrating") as connection, second_connection("migrating") as another:
         old = OldWorker(connection)
         old.report()
@@ -158,7 +158,7 @@ def test_format_1_worker_runs_during_and_after_migration(empty_schema):
         old.report()
         old.retry_and_finish(*claim)
         assert old.execute("live workers", seen_within=60, backend="default")[0][0] == "old:1:a"
-    assert here(files) == before, "a table was rewritten"
+    assert run_sql(files) == before, "a table was rewritten"
     jobs = Job.objects.using("migrating")
     assert sorted(jobs.values_list("status", flat=True)) == ["done", "pending", "pending"]
     assert [worker.name for worker in Worker.objects.using("migrating")] == ["old:1:a"]
@@ -178,17 +178,17 @@ def test_new_code_enqueues_before_the_tables_are_migrated(empty_schema):
 
 @pytest.fixture
 def role(empty_schema):
-    here("DROP ROLE IF EXISTS upgraded; CREATE ROLE upgraded; GRANT USAGE ON SCHEMA migrating TO upgraded")
+    run_sql("DROP ROLE IF EXISTS upgraded; CREATE ROLE upgraded; GRANT USAGE ON SCHEMA migrating TO upgraded")
     yield "upgraded"
     sql(empty_schema, "RESET ROLE")
-    here("DROP OWNED BY upgraded; DROP ROLE upgraded")
+    run_sql("DROP OWNED BY upgraded; DROP ROLE upgraded")
 
 
 @pytest.mark.system
 @pytest.mark.django_db(transaction=True)
 def test_format_2_claims_counters_and_privileges_survive_upgrade(empty_schema, role):
     MigrationExecutor(empty_schema).migrate([(APP, FORMAT_2)])
-    here(f"GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA migrating TO {role}")
+    run_sql(f"GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA migrating TO {role}")
     old = OldWorker(empty_schema)
     old.enqueue()
     claim = old.claim()
@@ -213,7 +213,7 @@ def test_format_2_claims_counters_and_privileges_survive_upgrade(empty_schema, r
 @pytest.mark.django_db(transaction=True)
 def test_format_2_ordering_and_limits_survive_upgrade(empty_schema, role):
     MigrationExecutor(empty_schema).migrate([(APP, FORMAT_2)])
-    here(f"GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA migrating TO {role}")
+    run_sql(f"GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA migrating TO {role}")
     jobs, old = Job.objects.db_manager("migrating"), OldWorker(empty_schema)
     lanes = [Group("order:stopped", waits=True), Group("order:running"), Group("limit:rate", 9, 1, 3_600.0)]
     failed, after_failed, running, after_running, started, after_started = (
@@ -247,7 +247,7 @@ def test_format_2_ordering_and_limits_survive_upgrade(empty_schema, role):
 @pytest.mark.django_db(transaction=True)
 def test_deferred_call_works_with_old_privileges_and_old_worker(empty_schema, role):
     MigrationExecutor(empty_schema).migrate([(APP, FORMAT_2)])
-    here(f"GRANT SELECT, INSERT, UPDATE ON migrating.django_pgqueue_job TO {role}")
+    run_sql(f"GRANT SELECT, INSERT, UPDATE ON migrating.django_pgqueue_job TO {role}")
     executor = MigrationExecutor(empty_schema)
     executor.migrate(executor.loader.graph.leaf_nodes(APP))
     old, call = OldWorker(empty_schema), new_job(job_key="k", if_exists="replace")
@@ -271,7 +271,7 @@ def test_view_privilege_suffices_to_count_blocked_jobs(empty_schema, role):
     sql(empty_schema, f"SET ROLE {role}")
     assert sql(empty_schema, "SELECT * FROM pgqueue_blocked_jobs()") == []
 
-    here(f"GRANT SELECT ON migrating.django_pgqueue_queues_now TO {role}")
+    run_sql(f"GRANT SELECT ON migrating.django_pgqueue_queues_now TO {role}")
 
     assert sql(empty_schema, "SELECT due, blocked FROM django_pgqueue_queues_now") == [(1, 2)]
 
@@ -289,11 +289,11 @@ def test_security_definer_functions_require_enqueue_privilege(empty_schema, role
         with pytest.raises(ProgrammingError, match=r"permission denied for \w+ \w*pgqueue"):
             sql(empty_schema, statement)
 
-    here(f"GRANT SELECT, INSERT, UPDATE ON migrating.django_pgqueue_job TO {role}")
+    run_sql(f"GRANT SELECT, INSERT, UPDATE ON migrating.django_pgqueue_job TO {role}")
 
     keys = Keys.from_columns({"job_key": "once", "lane": "order:7"})
     Job.objects.db_manager("migrating").enqueue_many(new_job(group=keys.group), [("[]", "{}")], [keys])
-    assert here("SELECT lane FROM migrating.django_pgqueue_lanecall") == [("order:7",)]
+    assert run_sql("SELECT lane FROM migrating.django_pgqueue_lanecall") == [("order:7",)]
 
 
 # ---- Names
@@ -307,7 +307,7 @@ def test_index_and_constraint_names_are_prefixed_and_short():
 def test_index_and_constraint_names_exist_in_database(db):
     in_database = {
         name
-        for (name,) in here(
+        for (name,) in run_sql(
             "SELECT conname FROM pg_constraint WHERE conrelid::regclass::text LIKE 'django_pgqueue%%'"
             " UNION SELECT indexname FROM pg_indexes WHERE tablename LIKE 'django_pgqueue%%'"
         )
@@ -321,7 +321,7 @@ def test_tables_have_default_names():
 
 
 def test_ids_are_bigint_identity_columns(db):
-    identities = here(
+    identities = run_sql(
         "SELECT table_name::text, data_type::text, is_identity::text FROM information_schema.columns"
         " WHERE table_name LIKE 'django_pgqueue%%' AND column_name = 'id' AND data_type <> 'uuid'"
     )
@@ -334,7 +334,7 @@ def test_ids_are_bigint_identity_columns(db):
 
 
 def test_job_table_has_autovacuum_settings(db):
-    [(options,)] = here("SELECT reloptions FROM pg_class WHERE oid = 'django_pgqueue_job'::regclass")
+    [(options,)] = run_sql("SELECT reloptions FROM pg_class WHERE oid = 'django_pgqueue_job'::regclass")
 
     assert "autovacuum_vacuum_scale_factor=0.01" in options
     assert "autovacuum_analyze_scale_factor=0.05" in options
@@ -344,7 +344,7 @@ def test_timestamp_defaults_use_clock_time(db):
     job = Job.objects.create(backend="default", queue_name="default", task_path="tests.support.app.tasks.add")
     job.refresh_from_db()
 
-    [(began,)] = here("SELECT now()")
+    [(began,)] = run_sql("SELECT now()")
     assert min(job.available_at, job.created_at) > began
 
 
@@ -421,7 +421,7 @@ def test_finished_job_requires_finished_at(db, status):
 def test_live_job_rejects_finished_at(db, status):
     job_id = enqueue()
     claim_one()
-    [(now,)] = here("SELECT now()")
+    [(now,)] = run_sql("SELECT now()")
     lease = {} if status == Status.RUNNING else {"lease_until": None}
 
     with violates("pgqueue_job_status"):
@@ -441,7 +441,7 @@ def test_running_job_requires_owner_and_lease(db, missing):
 def test_only_running_job_has_lease(db, status):
     job_id = enqueue()
     claim_one()
-    [(now,)] = here("SELECT now()")
+    [(now,)] = run_sql("SELECT now()")
 
     with violates("pgqueue_job_status"):
         update(job_id, status=status, finished_at=now if status in FINISHED else None)
@@ -450,7 +450,7 @@ def test_only_running_job_has_lease(db, status):
 def test_job_key_is_unique_among_live_jobs_of_task(db):
     first, second, third = (enqueue() for _ in range(3))
     update(first, job_key="order-1")
-    [(now,)] = here("SELECT now()")
+    [(now,)] = run_sql("SELECT now()")
 
     with violates("pgqueue_job_key"):
         update(second, job_key="order-1")
@@ -465,7 +465,7 @@ def test_attempt_is_unique_per_claim(db):
         **{"job_id": job_id, "claim_version": 1, "attempt": 1, "outcome": "error", "counted": True},
         **{"error_class": "E", "fingerprint": "f", "message": "", "traceback": "", "worker": "w"},
     }
-    [(now,)] = here("SELECT now()")
+    [(now,)] = run_sql("SELECT now()")
     JobAttempt.objects.create(**record, started_at=now, ended_at=now)
 
     with pytest.raises(IntegrityError, match='"pgqueue_attempt_claim"'), transaction.atomic():
@@ -481,7 +481,7 @@ def test_worker_name_is_unique(db):
 
 def test_deleting_job_deletes_attempts(db):
     job_id = enqueue()
-    here(
+    run_sql(
         "INSERT INTO django_pgqueue_jobattempt (job_id, claim_version, attempt, outcome, counted, error_class,"
         " fingerprint, message, traceback, worker, started_at, ended_at)"
         " VALUES (%s, 1, 1, 'error', true, '', '', '', '', '', now(), now())",

@@ -12,7 +12,7 @@ from django_pgqueue.models import Figures, Job, Worker
 from django_pgqueue.monitoring import doctor
 from tests.support.admin_pages import make_job, text_of
 from tests.support.app.cancel_tasks import raises
-from tests.support.helpers import here, row, wait_until
+from tests.support.helpers import row, run_sql, wait_until
 from tests.support.releases import RELEASES
 
 from .conftest import release_case
@@ -105,7 +105,7 @@ def test_a_worker_of_format_3_continues_after_a_job_that_its_task_cancelled(site
     assert start_worker("--burst", "--queue", "email").wait() == 0
 
     wait_until(lambda: row(dependent, "status") == ("done",), "the released worker to run the dependent job")
-    assert here("SELECT sum(cancelled) FROM django_pgqueue_cancelled") == [(1,)]
+    assert run_sql("SELECT sum(cancelled) FROM django_pgqueue_cancelled") == [(1,)]
     read = (
         "import django; django.setup(); from django_pgqueue.compat import task_backends;"
         f"from django_pgqueue.models import Job; result = task_backends['default'].get_result('{cancelled.id}');"
@@ -125,7 +125,7 @@ def test_a_released_worker_merges_current_counters_without_losing_attempts_or_pr
         minutes.add(counters, statistics.clock(connection) - seconds_ago)
     for _ in range(2):
         statistics.append(connection, minutes)
-    here("UPDATE django_pgqueue_figures SET at = now() - interval '10 min'")
+    run_sql("UPDATE django_pgqueue_figures SET at = now() - interval '10 min'")
 
     site.python("-c", FOLD, DATABASE_NAME=connection.settings_dict["NAME"])
 

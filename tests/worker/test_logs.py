@@ -22,7 +22,7 @@ from django_pgqueue.worker.threads import RestartingThread, Watchdog
 from tests.support.app import buggy_tasks, tasks
 from tests.support.app.worker_tasks import fail, fail_with_a_broken_backoff, leave_mark
 from tests.support.errors import location_of
-from tests.support.helpers import PATIENCE_SECONDS, here, row, wait_until
+from tests.support.helpers import PATIENCE_SECONDS, row, run_sql, wait_until
 from tests.support.workers import OFTEN, PipeControlledJob, wait_for_mark, wait_for_status
 
 logger = logging.getLogger("django_pgqueue")
@@ -272,7 +272,9 @@ class TestWorkers:
 
 def end_maintenance_session():
     """Terminate the session that renews leases, so that the maintenance thread logs something."""
-    here("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name LIKE 'pgqueue maintenance%%'")
+    run_sql(
+        "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name LIKE 'pgqueue maintenance%%'"
+    )
 
 
 def wait_for_renewals(job_id, count=3):

@@ -16,7 +16,7 @@ from django_pgqueue.worker.ipc.protocol import RefreshPauses
 from tests.support.app.models import Mark
 from tests.support.app.paused_tasks import credit, debit, harmful, harmful_async, rationed
 from tests.support.app.worker_tasks import leave_mark, mark_and_wait_for
-from tests.support.helpers import enqueue, enqueue_jobs, here, wait_until
+from tests.support.helpers import enqueue, enqueue_jobs, run_sql, wait_until
 from tests.support.roles import worker_role as worker_role
 from tests.support.workers import barrier, wait_for_mark
 
@@ -126,7 +126,7 @@ def test_an_outage_ends_although_its_oldest_jobs_are_paused(start_worker):
 
 @pytest.mark.parametrize("revoked", ["ALL", "UPDATE"])
 def test_a_worker_without_the_grant_works_as_before_and_is_named(start_worker, worker_role, revoked):
-    here(f"REVOKE {revoked} ON django_pgqueue_taskpause FROM {worker_role.name}")
+    run_sql(f"REVOKE {revoked} ON django_pgqueue_taskpause FROM {worker_role.name}")
     pause(harmful)
     paused_queues.pause(connection, "default", "slow", "alice")
     harmful.enqueue("ran")
@@ -142,9 +142,9 @@ def test_a_worker_without_the_grant_works_as_before_and_is_named(start_worker, w
 def test_a_worker_keeps_polling_when_it_loses_the_grant(start_worker, worker_role):
     pause(harmful)
     worker = start_worker(DATABASE_URL=worker_role.url)
-    wait_until(lambda: here("SELECT id FROM django_pgqueue_taskpause WHERE acknowledged_by <> '[]'"))
+    wait_until(lambda: run_sql("SELECT id FROM django_pgqueue_taskpause WHERE acknowledged_by <> '[]'"))
 
-    here(f"REVOKE ALL ON django_pgqueue_taskpause FROM {worker_role.name}")
+    run_sql(f"REVOKE ALL ON django_pgqueue_taskpause FROM {worker_role.name}")
     paused_queues.pause(connection, "default", "slow", "alice")
 
     wait_until(lambda: Pause.objects.get().heeded_by)

@@ -21,7 +21,16 @@ from django_pgqueue.worker.maintenance.loop import MaintenanceThread, Routine
 from django_pgqueue.worker.maintenance.pruner import Pruner
 from django_pgqueue.worker.maintenance.recovery import DeadChild
 from tests.support.app.worker_tasks import leave_mark
-from tests.support.helpers import claim_jobs, enqueue, enqueue_jobs, expire_lease, here, row, wait_until, worker_config
+from tests.support.helpers import (
+    claim_jobs,
+    enqueue,
+    enqueue_jobs,
+    expire_lease,
+    row,
+    run_sql,
+    wait_until,
+    worker_config,
+)
 from tests.support.stand_ins import FakeChild
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -37,7 +46,7 @@ CREATE {kind} TRIGGER pgqueue_test_refuse {when} {to} ON django_pgqueue_job {def
 
 def refuse_by_trigger(ids, does="RAISE 'not this one'", to="UPDATE"):
     row = "OLD" if to == "DELETE" else "NEW"
-    here(TRIGGER.format(does=does, ids=ids, to=to, row=row, kind="", when="BEFORE", deferred=""))
+    run_sql(TRIGGER.format(does=does, ids=ids, to=to, row=row, kind="", when="BEFORE", deferred=""))
 
 
 def refuse_by_broken_trigger(ids):
@@ -47,20 +56,20 @@ def refuse_by_broken_trigger(ids):
 def refuse_at_commit(ids):
     deferred = "DEFERRABLE INITIALLY DEFERRED"
     kind = {"kind": "CONSTRAINT", "when": "AFTER", "deferred": deferred}
-    here(TRIGGER.format(does="RAISE 'not this one'", ids=ids, to="UPDATE", row="NEW", **kind))
+    run_sql(TRIGGER.format(does="RAISE 'not this one'", ids=ids, to="UPDATE", row="NEW", **kind))
 
 
 def refuse_by_constraint(ids):
-    here(f"ALTER TABLE django_pgqueue_job ADD CONSTRAINT pgqueue_test CHECK (id <> ALL('{{{ids}}}')) NOT VALID")
+    run_sql(f"ALTER TABLE django_pgqueue_job ADD CONSTRAINT pgqueue_test CHECK (id <> ALL('{{{ids}}}')) NOT VALID")
 
 
 def refuse_by_overflow(ids):
-    here(f"UPDATE django_pgqueue_job SET claim_version = 9223372036854775807 WHERE id = ANY('{{{ids}}}')")
+    run_sql(f"UPDATE django_pgqueue_job SET claim_version = 9223372036854775807 WHERE id = ANY('{{{ids}}}')")
 
 
 def undo():
-    here("ALTER TABLE django_pgqueue_job DROP CONSTRAINT IF EXISTS pgqueue_test")
-    here("SET client_min_messages = warning; DROP FUNCTION IF EXISTS pgqueue_test_refuse() CASCADE")
+    run_sql("ALTER TABLE django_pgqueue_job DROP CONSTRAINT IF EXISTS pgqueue_test")
+    run_sql("SET client_min_messages = warning; DROP FUNCTION IF EXISTS pgqueue_test_refuse() CASCADE")
 
 
 TRIGGERS = [refuse_by_trigger, refuse_by_broken_trigger, refuse_at_commit, refuse_by_constraint]
@@ -343,7 +352,7 @@ class TestPruning:
     def test_undeletable_job_does_not_block_others(self, maintenance, caplog):
         ids = enqueue_jobs(1_100)
         long_ago = "now() - interval '8 days'"
-        here(f"UPDATE django_pgqueue_job SET status = 'done', created_at = {long_ago}, finished_at = {long_ago}")
+        run_sql(f"UPDATE django_pgqueue_job SET status = 'done', created_at = {long_ago}, finished_at = {long_ago}")
         refuse_by_trigger(f"{ids[3]},{ids[1_050]}", to="DELETE")
         pruner = Pruner(worker_config(retention=7 * 24 * 3_600.0), maintenance.session)
         maintenance._quarantines = [pruner.quarantine]
@@ -370,7 +379,7 @@ class TestHealth:
         assert f"job {ids[1]} in queue 'default' (not this one" in jobs_check().message
         assert not jobs_check().ok
         undo()
-        here("UPDATE django_pgqueue_job SET status = 'held' WHERE id = %s", [ids[1]])
+        run_sql("UPDATE django_pgqueue_job SET status = 'held' WHERE id = %s", [ids[1]])
         assert jobs_check().ok
 
     def test_real_worker_reports_a_quarantined_job(self, start_worker):

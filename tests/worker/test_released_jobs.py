@@ -10,14 +10,14 @@ from django_pgqueue.models import Job
 from django_pgqueue.worker.child.limit_updater import LimitUpdater
 from django_pgqueue.worker.claiming import cursors, scanner
 from django_pgqueue.worker.ipc.protocol import RefreshPauses
-from tests.support.helpers import actor, enqueue, enqueue_jobs, here
+from tests.support.helpers import actor, enqueue, enqueue_jobs, run_sql
 from tests.support.limits import distinct, enqueue_in
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
 def make_old():
-    here(
+    run_sql(
         "UPDATE django_pgqueue_job SET available_at = now() - interval '1 day' + (id - %s) * interval '2 s'",
         [Job.objects.earliest("id").id],
     )
@@ -79,7 +79,7 @@ def test_released_jobs_are_the_next_to_start(make_driver, backlog, cause):
             driver.clock.now += 0.5
     driver.run_until(lambda: len(driver.ids_in_flight) == 4)
 
-    here("DELETE FROM django_pgqueue_pause")
+    run_sql("DELETE FROM django_pgqueue_pause")
     assert [(job.id, job.attempts) for job in Job.objects.claim("other", 20)] == [(each, 1) for each in backlog[4:]]
 
 

@@ -18,8 +18,8 @@ from tests.support.helpers import (
     claim_one,
     enqueue,
     enqueue_jobs,
-    here,
     row,
+    run_sql,
     second_connection,
     sql,
 )
@@ -30,8 +30,8 @@ from tests.support.limits import (
     TWO,
     admit,
     distinct,
-    end,
     enqueue_in,
+    finish_job,
     make_checks_due,
     member,
     run_next,
@@ -87,7 +87,7 @@ def test_a_job_that_was_started_anyway_is_not_blocked_again():
     Job.objects.filter(pk=forced).start_anyway()
     enqueue(group=ONE, priority=100)
 
-    end(claim_one().claim, Released)
+    finish_job(claim_one().claim, Released)
 
     assert claim_one().id == forced
 
@@ -98,14 +98,14 @@ def test_start_anyway_bypasses_the_rate_of_an_ordered_group():
     Job.objects.filter(pk=forced).start_anyway()
 
     Job.objects.filter(pk=forced).update(lane_seconds=3_600)  # a deploy
-    end(claim_one().claim, Released)
+    finish_job(claim_one().claim, Released)
 
     assert claim_one().id == forced
 
 
 def test_a_job_released_with_a_delay_stays_first_in_an_ordered_group():
     enqueue_in([ORDER] * 2)
-    end(claim_one().claim, Released, 3_600.0)
+    finish_job(claim_one().claim, Released, 3_600.0)
 
     enqueue(group=ORDER, priority=100)
 
@@ -196,7 +196,7 @@ def test_a_locked_job_is_not_overtaken_in_an_ordered_group():
 def test_a_locked_scheduled_job_that_is_due_is_overtaken_only_without_an_order(group, is_overtaken):
     scheduled = enqueue(group=group, run_after=timezone.now() + timedelta(days=1))
     later = enqueue(group=group)
-    here("UPDATE django_pgqueue_job SET available_at = now() - interval '1 min' WHERE id = %s", [scheduled])
+    run_sql("UPDATE django_pgqueue_job SET available_at = now() - interval '1 min' WHERE id = %s", [scheduled])
     with second_connection() as other:
         sql(other, "BEGIN")
         sql(other, "SELECT FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [scheduled])
@@ -300,7 +300,7 @@ def test_a_busy_worker_finds_an_express_job_that_another_worker_admitted(make_dr
     enqueue(group=ORDER, queue_name="email")
     second = enqueue(group=ORDER)
     enqueue_jobs(200)
-    end(claim_one(queue_names=["email"]).claim)
+    finish_job(claim_one(queue_names=["email"]).claim)
     admit()
     driver = make_driver(concurrency=1)
     monkeypatch.setattr(driver.claimer._throttle, "must_scan", lambda: True)  # the periodic scan is due
@@ -326,24 +326,24 @@ def test_the_newest_check_does_not_wait_for_a_backlog_of_checks():
 def test_scheduled_jobs_keep_their_order_however_many_become_due(monkeypatch):
     ids = enqueue_in([ORDER] * (admission.PROMOTE_BATCH_SIZE + 5), run_after=timezone.now() + timedelta(days=1))
     enqueue(group=ORDER)
-    here("UPDATE django_pgqueue_job SET available_at = clock_timestamp() - id * interval '1 ms'")
+    run_sql("UPDATE django_pgqueue_job SET available_at = clock_timestamp() - id * interval '1 ms'")
 
     assert claim_one().id == ids[0]
 
 
 def rows_read(action):
     with transaction.atomic():
-        here("SET LOCAL enable_seqscan = off; SET LOCAL enable_bitmapscan = off")
-        [(before,)] = here(ROWS_READ_SQL)
+        run_sql("SET LOCAL enable_seqscan = off; SET LOCAL enable_bitmapscan = off")
+        [(before,)] = run_sql(ROWS_READ_SQL)
         action()
-        return here(ROWS_READ_SQL)[0][0] - before
+        return run_sql(ROWS_READ_SQL)[0][0] - before
 
 
 @pytest.mark.parametrize("lane", [ORDER, TWO], ids=lambda lane: lane.name)
 def test_admission_does_not_read_future_jobs(lane):
     enqueue_in([lane] * 2_000, run_after=timezone.now() + timedelta(days=30))
     enqueue_in([lane] * 3)
-    here("ANALYZE django_pgqueue_job, django_pgqueue_lanecall")
+    run_sql("ANALYZE django_pgqueue_job, django_pgqueue_lanecall")
 
     assert rows_read(lambda: admission.admit(connection)) < 30
 
@@ -351,7 +351,7 @@ def test_admission_does_not_read_future_jobs(lane):
 @pytest.mark.parametrize("groups", [distinct(1_000), [ORDER] * 1_000], ids=["distinct keys", "one key"])
 def test_enqueueing_reads_a_constant_number_of_rows_for_each_job(groups):
     enqueue_in([TWO] * 500, run_after=timezone.now() + timedelta(days=1))
-    here("ANALYZE django_pgqueue_lanecall")
+    run_sql("ANALYZE django_pgqueue_lanecall")
 
     assert rows_read(transaction.atomic()(lambda: enqueue_in(groups))) <= 2_000
 

@@ -8,8 +8,8 @@ from django_pgqueue.core.outcomes import ErrorRecord, Retried, Succeeded
 from django_pgqueue.db.limits import admission
 from django_pgqueue.models import Job, LaneCall
 from tests.support.app import tasks
-from tests.support.helpers import claim_jobs, claim_one, enqueue, here, row, second_connection, sql
-from tests.support.limits import ORDER, RATE, TWO, admit, end, make_checks_due, run_next
+from tests.support.helpers import claim_jobs, claim_one, enqueue, row, run_sql, second_connection, sql
+from tests.support.limits import ORDER, RATE, TWO, admit, finish_job, make_checks_due, run_next
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -69,11 +69,11 @@ def test_a_group_continues_after_its_rate_changes(old, new):
 def test_a_blocked_job_can_be_postponed_and_brought_forward():
     first, second = enqueue(group=ORDER), enqueue(group=ORDER)
 
-    here(f"UPDATE django_pgqueue_job SET available_at = {TOMORROW} WHERE id = %s RETURNING 1", [first])
+    run_sql(f"UPDATE django_pgqueue_job SET available_at = {TOMORROW} WHERE id = %s RETURNING 1", [first])
     assert admit() == [second]
     run_next()
     assert admit() == []
-    here("UPDATE django_pgqueue_job SET available_at = clock_timestamp() WHERE id = %s RETURNING 1", [first])
+    run_sql("UPDATE django_pgqueue_job SET available_at = clock_timestamp() WHERE id = %s RETURNING 1", [first])
 
     assert admit() == [first]
 
@@ -83,7 +83,7 @@ def test_start_anyway_counts_against_the_limit_even_before_the_cursor():
     assert admit() == [first]
     with transaction.atomic():
         admission.set_cursors(connection, [ORDER.name])
-    urgent = enqueue(group=ORDER, priority=10, run_after=here(f"SELECT {TOMORROW}")[0][0])
+    urgent = enqueue(group=ORDER, priority=10, run_after=run_sql(f"SELECT {TOMORROW}")[0][0])
     run_next()
 
     Job.objects.filter(pk=urgent).start_anyway()
@@ -102,7 +102,7 @@ def test_a_job_that_is_postponed_during_a_check_is_not_admitted():
 
         sql(other, "COMMIT")
     make_checks_due()
-    LaneCall.objects.create(lane=ORDER.name, due_at=here("SELECT clock_timestamp()")[0][0])
+    LaneCall.objects.create(lane=ORDER.name, due_at=run_sql("SELECT clock_timestamp()")[0][0])
     assert admit() == []
 
 
@@ -112,9 +112,9 @@ def test_a_job_can_change_its_group():
     assert admit() == [first]
 
     change = "UPDATE django_pgqueue_job SET lane = %s, status = %s WHERE id = %s RETURNING 1"
-    here(change, ["order:customer:8", "blocked", first])
+    run_sql(change, ["order:customer:8", "blocked", first])
     assert admit() == [first, second]
-    here(change, [None, "pending", second])
+    run_sql(change, [None, "pending", second])
     third = enqueue(group=ORDER)
 
     assert admit() == [third]
@@ -156,15 +156,15 @@ def test_jobs_can_be_restored_without_a_search_path():
 
 def test_a_role_that_may_only_insert_jobs_requests_checks_in_the_real_table():
     """The trigger has its owner's privileges, so it must not use a table of the caller with the same name."""
-    here("CREATE ROLE enqueuer")
+    run_sql("CREATE ROLE enqueuer")
     try:
-        here("GRANT INSERT ON django_pgqueue_job TO enqueuer")
+        run_sql("GRANT INSERT ON django_pgqueue_job TO enqueuer")
         with second_connection() as other:
             sql(other, "CREATE TEMPORARY TABLE django_pgqueue_lanecall (LIKE django_pgqueue_lanecall INCLUDING ALL)")
             sql(other, "SET ROLE enqueuer")
             sql(other, INSERT_SQL)
     finally:
-        here("DROP OWNED BY enqueuer; DROP ROLE enqueuer")
+        run_sql("DROP OWNED BY enqueuer; DROP ROLE enqueuer")
 
     assert len(admit()) == 1
 
@@ -182,7 +182,7 @@ def test_several_queues_can_share_a_group():
 
     assert admit() == [first]
     [claim] = claim_jobs(1, queue_names=["imports"])
-    end(claim)
+    finish_job(claim)
 
     assert admit() == [second]
 
@@ -191,13 +191,13 @@ def test_an_immediate_retry_under_a_limit_leaves_no_job_blocked():
     lane = Group("limit:one", limit=1)
     ids = [enqueue(group=lane) for _ in range(2)]
     admit()
-    end(claim_one().claim, Retried, 0.0, ErrorRecord.plain(ValueError, "no"))
+    finish_job(claim_one().claim, Retried, 0.0, ErrorRecord.plain(ValueError, "no"))
     done = []
 
     for _ in range(2):
         make_checks_due()
         claim = claim_one().claim
-        end(claim, Succeeded)
+        finish_job(claim, Succeeded)
         done.append(claim.job_id)
 
     assert sorted(done) == ids
@@ -212,7 +212,7 @@ def test_a_child_finds_a_check_that_committed_behind_its_cursor(make_driver, mon
     enqueue(group=ORDER)
     driver.run_until(lambda: driver.claims_in_flight)
     late = enqueue(group=TWO)
-    here("UPDATE django_pgqueue_lanecall SET due_at = due_at - interval '1 hour'")
+    run_sql("UPDATE django_pgqueue_lanecall SET due_at = due_at - interval '1 hour'")
 
     driver.finish(1)
 

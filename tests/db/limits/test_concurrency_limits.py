@@ -27,8 +27,8 @@ from tests.support.limits import (
     ORDER,
     TWO,
     admit,
-    end,
     enqueue_in,
+    finish_job,
     member,
 )
 
@@ -41,7 +41,7 @@ def test_no_more_than_the_limit_run_at_once():
     assert admit() == ids[:2]
     first, _ = claim_jobs(2)
     assert admit() == []
-    end(first)
+    finish_job(first)
     assert admit() == ids[2:3]
 
 
@@ -49,11 +49,11 @@ def test_a_limit_does_not_wait_for_a_retry():
     retried, _, third, fourth = (enqueue(group=TWO) for _ in range(4))
     admit()
     first, second = claim_jobs(2)
-    end(first, Retried, 3_600.0, ERROR)
+    finish_job(first, Retried, 3_600.0, ERROR)
 
     assert admit() == [third]
     assert row(retried, "status") == ("blocked",)
-    end(second)
+    finish_job(second)
     assert admit() == [fourth]
 
 
@@ -64,9 +64,9 @@ def test_each_job_obeys_its_own_limit():
 
     assert admit() == old
     claims = claim_jobs(3)
-    end(claims[0])
+    finish_job(claims[0])
     assert admit() == []
-    end(claims[1])
+    finish_job(claims[1])
     assert admit() == new[:1]
 
 
@@ -83,7 +83,7 @@ def test_a_queue_that_ignores_its_offer_loses_precedence():
     for job_id in others:  # the second one does not wait again
         job = claim_one(queue_names=["default"])
         assert job.id == job_id
-        end(job.claim)
+        finish_job(job.claim)
 
 
 def test_a_queue_that_accepts_its_offer_regains_precedence():
@@ -94,7 +94,7 @@ def test_a_queue_that_accepts_its_offer_regains_precedence():
     running = claim_one(queue_names=["default"])
 
     assert Job.objects.claim("worker", queue_names=["bulk"]) == []
-    end(running.claim)
+    finish_job(running.claim)
 
     assert admit() == [urgent]
 
@@ -154,7 +154,7 @@ def test_a_lost_claim_does_not_free_the_capacity_of_a_later_one():
 def test_a_lost_outcome_does_not_restart_a_stopped_group():
     enqueue_in([ORDER._replace(waits=True)] * 2)
     claim = claim_one().claim
-    end(claim, Failed, ERROR)
+    finish_job(claim, Failed, ERROR)
 
     assert Job.objects.settle([Succeeded(claim)]).lost
 

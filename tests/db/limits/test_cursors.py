@@ -8,7 +8,16 @@ from django_pgqueue.db import running
 from django_pgqueue.db.limits import admission
 from django_pgqueue.models import Job, LaneCall, LaneFloor
 from tests.support.app.cancel_tasks import ordered
-from tests.support.helpers import InThread, actor, claim_one, enqueue, here, pid_of, second_connection, wait_for_waiter
+from tests.support.helpers import (
+    InThread,
+    actor,
+    claim_one,
+    enqueue,
+    pid_of,
+    run_sql,
+    second_connection,
+    wait_for_waiter,
+)
 from tests.support.limits import ONE, ORDER, TWO, admit, member
 from tests.support.rows import ago, unchanged, update
 
@@ -48,7 +57,7 @@ def test_a_requeued_job_is_counted_even_if_its_own_check_comes_last():
     admission.set_cursors(connection, [job.lane])
 
     Job.objects.requeue()
-    here("UPDATE django_pgqueue_lanecall SET due_at = now() + interval '1 h' WHERE job_id = %s", [first])
+    run_sql("UPDATE django_pgqueue_lanecall SET due_at = now() + interval '1 h' WHERE job_id = %s", [first])
 
     assert claim() == [first]
     ordered.enqueue(False)

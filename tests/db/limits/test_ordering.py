@@ -10,15 +10,15 @@ from tests.support.helpers import (
     claim_one,
     enqueue,
     expire_lease,
-    here,
     make_due,
     row,
+    run_sql,
 )
 from tests.support.limits import (
     ERROR,
     ORDER,
     admit,
-    end,
+    finish_job,
     make_checks_due,
     member,
     run_next,
@@ -53,7 +53,7 @@ def test_other_keys_and_jobs_without_one_do_not_wait():
 
 def test_later_jobs_wait_for_a_retry():
     first, second = enqueue(group=ORDER), enqueue(group=ORDER)
-    end(claim_one().claim, Retried, 3_600.0, ERROR)
+    finish_job(claim_one().claim, Retried, 3_600.0, ERROR)
 
     assert admit() == []
     assert (row(first, "status"), row(second, "status")) == (("pending",), ("blocked",))
@@ -63,7 +63,7 @@ def test_later_jobs_wait_for_a_retry():
 
 def test_later_jobs_run_after_a_permanent_failure():
     first, second = enqueue(group=ORDER), enqueue(group=ORDER)
-    end(claim_one().claim, Failed, ERROR)
+    finish_job(claim_one().claim, Failed, ERROR)
 
     assert admit() == [second]
     assert row(first, "status") == ("failed",)
@@ -72,7 +72,7 @@ def test_later_jobs_run_after_a_permanent_failure():
 @pytest.mark.parametrize("action", ["requeue", "discard"])
 def test_on_failure_wait_stops_the_group_until_an_operator_acts(action):
     first, second = (enqueue(group=ORDER._replace(waits=True)) for _ in range(2))
-    end(claim_one().claim, Failed, ERROR)
+    finish_job(claim_one().claim, Failed, ERROR)
     assert admit() == []
     assert Job.objects.filter(pk=first).prune(0, statuses=["failed"]) == 0
     assert admit() == []
@@ -94,7 +94,7 @@ def test_start_anyway_bypasses_the_order():
 
 
 def test_a_future_job_does_not_block_the_others():
-    later, now = enqueue(group=ORDER, run_after=here("SELECT now() + interval '1 day'")[0][0]), enqueue(group=ORDER)
+    later, now = enqueue(group=ORDER, run_after=run_sql("SELECT now() + interval '1 day'")[0][0]), enqueue(group=ORDER)
 
     assert admit() == [now]
     assert row(later, "status") == ("blocked",)
@@ -164,7 +164,7 @@ def test_an_unheld_or_requeued_job_is_blocked_again():
 
     assert [row(job_id, "status") for job_id in (first, second)] == [("blocked",)] * 2
     assert admit() == []
-    end(running.claim)
+    finish_job(running.claim)
     assert [running.id, run_next(), run_next()] == [third, first, second]
 
 
@@ -174,7 +174,7 @@ def test_an_unheld_or_requeued_job_is_blocked_again():
 @pytest.mark.parametrize(("waits", "first_to_run"), [(True, 0), (None, 1)])
 def test_on_failure_wait_also_waits_for_an_unknown_effect(waits, first_to_run):
     ids = [enqueue(group=ORDER._replace(waits=waits))]
-    end(claim_one().claim, Held, "unknown")
+    finish_job(claim_one().claim, Held, "unknown")
     ids.append(enqueue(group=ORDER, priority=100))
     assert admit() == ([] if waits else ids[1:])
 

@@ -11,8 +11,8 @@ from django_pgqueue.db.base import PLANNER_SETTINGS_SQL
 from django_pgqueue.db.limits import admission, blocked_jobs, overrides, refunds, repair
 from django_pgqueue.models import Job, LaneCall
 from django_pgqueue.overrides import list_overrides, override_limit, reset_limit
-from tests.support.helpers import actor, claim_one, enqueue, here, sql
-from tests.support.limits import ERROR, ONE, ORDER, RATE, TWO, admit, distinct, end, enqueue_in, run_next
+from tests.support.helpers import actor, claim_one, enqueue, run_sql, sql
+from tests.support.limits import ERROR, ONE, ORDER, RATE, TWO, admit, distinct, enqueue_in, finish_job, run_next
 from tests.support.rows import HOUR, ago, locked, while_committing
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -25,7 +25,7 @@ def claim_all():
 
 
 def let_an_hour_pass():
-    here("UPDATE django_pgqueue_lanecall SET due_at = due_at - interval '1 h'")
+    run_sql("UPDATE django_pgqueue_lanecall SET due_at = due_at - interval '1 h'")
 
 
 @pytest.mark.parametrize(
@@ -184,7 +184,7 @@ def test_a_paused_order_keeps_its_sequence_but_its_retry_continues():
     first, second, third = enqueue_in([ORDER] * 3)
     running = claim_one()
     override_limit(ORDER.name, max_running=0)
-    end(running.claim, Retried, 0, ERROR)
+    finish_job(running.claim, Retried, 0, ERROR)
     [urgent] = enqueue_in([ORDER], priority=5)
     assert (run_next(), claim_all()) == (first, [])
 
@@ -316,14 +316,14 @@ def test_a_child_looks_for_overrides_only_after_a_second_without_a_scan(make_dri
 @pytest.mark.system
 def test_starts_are_found_by_group_and_by_job_if_statistics_show_only_an_override():
     def count(function, index):
-        return here(f"SELECT pg_stat_get_xact_{function}('pgqueue_lanecall_{index}'::regclass)")[0][0]
+        return run_sql(f"SELECT pg_stat_get_xact_{function}('pgqueue_lanecall_{index}'::regclass)")[0][0]
 
     override_limit("limit:large", rate="50/h")
     admit()
-    here("VACUUM FULL ANALYZE django_pgqueue_lanecall")
+    run_sql("VACUUM FULL ANALYZE django_pgqueue_lanecall")
     groups = [RATE._replace(name=f"limit:{number}") for number in range(150)]
     with transaction.atomic():
-        here(PLANNER_SETTINGS_SQL)
+        run_sql(PLANNER_SETTINGS_SQL)
         enqueue_in(groups)
         ids = claim_all()
         enqueue_in(groups[:10])
@@ -332,5 +332,5 @@ def test_starts_are_found_by_group_and_by_job_if_statistics_show_only_an_overrid
         assert len(admit()) == 10
         assert count("numscans", "job") == scans and count("tuples_returned", "counted") < entries + 100
 
-        here(refunds.refund_sql(f"django_pgqueue_job WHERE id = {ids[0]}"))
+        run_sql(refunds.refund_sql(f"django_pgqueue_job WHERE id = {ids[0]}"))
         assert count("numscans", "job") == scans + 1

@@ -17,9 +17,9 @@ from tests.support.helpers import (
     claim_jobs,
     claim_one,
     enqueue,
-    here,
     make_due,
     row,
+    run_sql,
 )
 from tests.support.limits import (
     DAILY,
@@ -28,8 +28,8 @@ from tests.support.limits import (
     RATE,
     add_start,
     admit,
-    end,
     enqueue_in,
+    finish_job,
     make_checks_due,
     run_next,
 )
@@ -47,7 +47,7 @@ def test_starts_per_period_do_not_exceed_the_rate():
 
     assert admit() == ids[:3]
     for claim in claim_jobs(3):
-        end(claim)
+        finish_job(claim)
     assert admit() == []
     make_checks_due()  # the period has passed
     assert admit() == ids[3:6]
@@ -59,7 +59,7 @@ def test_a_period_may_have_several_units():
 
     assert admit() == ids[:2]
     for claim in claim_jobs(2):
-        end(claim)
+        finish_job(claim)
     assert admit() == []
     start = LaneCall.objects.filter(is_start=True).first()
     assert round((start.due_at - start.started_at) / timedelta(days=1)) == 14
@@ -69,14 +69,14 @@ def test_a_retry_counts_as_another_start():
     ids = [enqueue(group=RATE) for _ in range(5)]
     admit()
     for claim in claim_jobs(3):
-        end(claim, Retried, -1.0, ERROR)
+        finish_job(claim, Retried, -1.0, ERROR)
     starts = LaneCall.objects.filter(is_start=True)
 
     assert (admit(), starts.count()) == ([], 3)
     starts.first().delete()  # one start has expired
-    LaneCall.objects.create(lane=RATE.name, due_at=here("SELECT clock_timestamp()")[0][0])
+    LaneCall.objects.create(lane=RATE.name, due_at=run_sql("SELECT clock_timestamp()")[0][0])
     assert admit() == ids[:1]
-    end(claim_one().claim)
+    finish_job(claim_one().claim)
     assert (admit(), starts.count()) == ([], 3)
 
 
@@ -98,8 +98,8 @@ def test_each_job_obeys_its_own_rate(first):
 
 def test_a_retry_in_an_ordered_group_waits_for_the_rate():
     first, _ = (enqueue(group=ORDER._replace(rate=2, seconds=3_600.0)) for _ in range(2))
-    end(claim_one().claim, Retried, -1.0, ERROR)
-    end(claim_one().claim, Retried, -1.0, ERROR)
+    finish_job(claim_one().claim, Retried, -1.0, ERROR)
+    finish_job(claim_one().claim, Retried, -1.0, ERROR)
 
     assert (Job.objects.claim("worker", 1), admit()) == ([], [])
     assert row(first, "available_at")[0] == min(LaneCall.objects.filter(is_start=True).values_list("due_at"))[0]
@@ -166,7 +166,7 @@ def test_an_unavailable_or_interrupted_task_has_used_the_rate():
 def test_starts_count_for_the_current_period_only():
     enqueue(group=DAILY)
     run_next()
-    here("UPDATE django_pgqueue_lanecall SET started_at = started_at - interval '59 min' WHERE is_start")
+    run_sql("UPDATE django_pgqueue_lanecall SET started_at = started_at - interval '59 min' WHERE is_start")
     hourly = enqueue(group=DAILY._replace(seconds=3_600.0))
 
     assert admit() == []

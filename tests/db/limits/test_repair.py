@@ -27,11 +27,11 @@ from tests.support.helpers import (
     claim_one,
     enqueue,
     enqueue_jobs,
-    here,
     pausing,
+    run_sql,
     worker_config,
 )
-from tests.support.limits import ERROR, ONE, ORDER, RATE, TWO, admit, distinct, end, enqueue_in, member
+from tests.support.limits import ERROR, ONE, ORDER, RATE, TWO, admit, distinct, enqueue_in, finish_job, member
 from tests.support.monitoring import register_fake_worker
 from tests.support.rows import HOUR, from_now, insert, locked, unchanged, update, without_triggers
 from tests.support.workers import wait_for_mark
@@ -86,7 +86,7 @@ def test_a_cursor_that_has_passed_a_job(repair):
 
 def test_a_group_that_waits_for_a_deleted_dead_letter(repair):
     first, second = (enqueue(group=ORDER._replace(waits=True)) for _ in range(2))
-    end(claim_one().claim, Failed, ERROR)
+    finish_job(claim_one().claim, Failed, ERROR)
     admit()
     with without_triggers():
         Job.objects.filter(pk=first).discard()
@@ -121,7 +121,7 @@ def test_a_deferred_call_whose_key_is_free(repair):
     price.enqueue(2)
     admit()
     with without_triggers():
-        end(claim)
+        finish_job(claim)
 
     assert "deferred calls whose job key is free: 'a'" in repair()
     assert claim_one().args == "[2]"
@@ -172,14 +172,14 @@ class TestBacklog:
     def test_each_step_touches_few_rows_and_the_pass_finds_the_last(self, repair, touched, statistics):
         tables = ", ".join(each._meta.db_table for each in (Job, LaneCall, LaneFloor, LaneOffer, DeferredCall))
         enqueue_in(distinct(20))
-        here(f"ANALYZE {tables}; TRUNCATE {tables} CASCADE")
+        run_sql(f"ANALYZE {tables}; TRUNCATE {tables} CASCADE")
         with without_triggers():
             enqueue_in(distinct(self.COUNT))
             Job.objects.filter(pk=enqueue()).update(status="failed", finished_at=timezone.now())
-            here(self.ROWS_SQL)
+            run_sql(self.ROWS_SQL)
             Job.objects.filter(pk__in=enqueue_jobs(5 * self.BATCH)).update(status="blocked")
         if statistics == "current":
-            here(f"ANALYZE {tables}")
+            run_sql(f"ANALYZE {tables}")
 
         log = repair()
 
@@ -191,7 +191,7 @@ class TestBacklog:
 
     def test_dependency_checks_are_read_a_few_pages_at_a_time(self, repair, touched, monkeypatch):
         monkeypatch.setattr(admission_repair, "BATCH", 2)
-        here("INSERT INTO django_pgqueue_dependencycheck (kind, job_id) SELECT 'job', generate_series(1, 2000)")
+        run_sql("INSERT INTO django_pgqueue_dependencycheck (kind, job_id) SELECT 'job', generate_series(1, 2000)")
         oldest = DependencyCheck.objects.create(kind="job", job_id=0, created_at=datetime(2020, 1, 1, tzinfo=UTC))
 
         repair()
@@ -207,7 +207,7 @@ def test_nothing_is_logged_about_jobs_that_have_to_wait(repair):
     assert repair() == ""
     for job in Job.objects.claim("worker", 10):
         if job.lane == "order:stopped":
-            end(job.claim, Failed, ERROR)
+            finish_job(job.claim, Failed, ERROR)
     for queue_name in ("paused", "busy"):
         enqueue(group=Group("limit:shared", 1), queue_name=queue_name)
     admit()

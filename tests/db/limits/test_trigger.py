@@ -6,7 +6,7 @@ import pytest
 
 from django_pgqueue.core.keys import Keys
 from django_pgqueue.models import Job, LaneCall
-from tests.support.helpers import here, row
+from tests.support.helpers import row, run_sql
 from tests.support.limits import ONE, ORDER, RATE, TWO, add_start, member
 from tests.support.rows import HOUR, ago, from_now, insert, unchanged, update
 
@@ -34,7 +34,7 @@ def change(job_id, status, **columns):
 
 def requested():
     """Return the kinds of the rows in the table of checks, in alphabetical order. `LaneCall` describes them."""
-    kinds = here("""
+    kinds = run_sql("""
         SELECT CASE WHEN is_start THEN 'start' WHEN due_at = 'infinity' THEN 'stop'
                     WHEN claim_version IS NOT NULL THEN 'reserved' WHEN job_id = 0 THEN 'room'
                     WHEN due_at > clock_timestamp() THEN 'later' ELSE 'joined' END
@@ -195,6 +195,6 @@ def test_an_ordered_retry_waits_until_its_rate_allows_a_start(rate, seconds, min
 )
 def test_a_check_is_left_out_only_if_the_previous_one_of_the_transaction_covers_it(first, second, count):
     for arguments in ("'unrelated', now()", first, second):
-        here(f"SELECT pgqueue_request_check({arguments})")
+        run_sql(f"SELECT pgqueue_request_check({arguments})")
 
     assert LaneCall.objects.count() == 1 + count

@@ -18,7 +18,7 @@ from tests.support.app.models import Mark
 from tests.support.app.schedule_tasks import close_day
 from tests.support.drivers import update_limits
 from tests.support.helpers import claim_jobs, claim_one, enqueue, row, wait_until
-from tests.support.limits import ERROR, ONE, ORDER, RATE, TWO, add_start, admit, end, member, run_next
+from tests.support.limits import ERROR, ONE, ORDER, RATE, TWO, add_start, admit, finish_job, member, run_next
 from tests.support.monitoring import register_fake_worker
 from tests.support.rows import HOUR, ago, from_now, insert, locked, update, without_triggers
 from tests.support.workers import barrier, wait_for_mark
@@ -106,7 +106,7 @@ def test_an_older_worker_obeys_the_limits_of_a_newer_one(start_worker):
 def test_a_requeued_dead_letter_stays_first_in_its_ordered_group():
     earlier = replace(paced_step, rate_limit="100/s")
     failed = int(earlier.enqueue(1).id)
-    end(claim_one().claim, Failed, ERROR)
+    finish_job(claim_one().claim, Failed, ERROR)
     earlier.using(priority=5).enqueue(2)
     Job.objects.requeue()
     admit()

@@ -12,7 +12,7 @@ from tests.support.app.models import Mark
 from tests.support.app.tasks import add
 from tests.support.app.worker_tasks import leave_mark, mark_and_wait_for
 from tests.support.helpers import claim_jobs, enqueue, row, wait_until
-from tests.support.limits import ORDER, end, run_next
+from tests.support.limits import ORDER, finish_job, run_next
 from tests.support.workers import barrier, wait_for_mark
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -68,7 +68,7 @@ def test_the_most_urgent_job_is_next_when_capacity_is_freed():
     low = add.using(order_key="customer:7", priority=-5).enqueue_many([[1, 2]] * 100)
     urgent = enqueue(group=ORDER, priority=5)
 
-    end(running)
+    finish_job(running)
 
     assert [run_next(), run_next()] == [urgent, low[0]]
 

@@ -12,7 +12,7 @@ from django_pgqueue.worker.child.lifecycle import Child
 from django_pgqueue.worker.config import max_claims
 from django_pgqueue.worker.ipc.claim_table import ClaimTable
 from tests.support.app.worker_tasks import leave_mark
-from tests.support.helpers import PATIENCE_SECONDS, InThread, here, wait_until, worker_config, worker_session
+from tests.support.helpers import PATIENCE_SECONDS, InThread, run_sql, wait_until, worker_config, worker_session
 from tests.support.workers import wait_for_mark
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -34,7 +34,7 @@ def session():
 
 
 def notify(queue_name="default"):
-    here(f"NOTIFY {CHANNEL}, '{queue_name}'")
+    run_sql(f"NOTIFY {CHANNEL}, '{queue_name}'")
 
 
 def is_notified(child):
@@ -99,7 +99,7 @@ def test_notification_delivered_with_a_query_result_is_received(session, claim_t
 def test_lost_connection_counts_as_a_notification_and_the_next_one_listens(session, claim_table):
     child = listening(session, claim_table)
 
-    here("SELECT pg_terminate_backend(%s, 10000)", [session.connection.info.backend_pid])
+    run_sql("SELECT pg_terminate_backend(%s, 10000)", [session.connection.info.backend_pid])
     wait_until(lambda: is_notified(child), "the connection to close")
     assert child.descriptors == []
 

@@ -7,7 +7,7 @@ import pytest
 from django_pgqueue.core.outcomes import Claim
 from django_pgqueue.worker.child.lifecycle import SUPERVISOR_REPLY_SECONDS
 from django_pgqueue.worker.ipc.protocol import SUSPECT
-from tests.support.helpers import InThread, enqueue, enqueue_jobs, here, row, wait_until
+from tests.support.helpers import InThread, enqueue, enqueue_jobs, row, run_sql, wait_until
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -20,7 +20,7 @@ def test_burst_scans_again_after_a_lost_claim(make_driver):
     driver = make_driver(burst=True)
     lost = enqueue()
     driver.run_until(lambda: driver.claimer.has_no_due_jobs)
-    here("UPDATE django_pgqueue_job SET claim_version = 7")
+    run_sql("UPDATE django_pgqueue_job SET claim_version = 7")
     following = enqueue()
     driver.lose(Claim(lost, 1))
     driver.finish_all()

@@ -16,7 +16,7 @@ from django_pgqueue.compat import FRAMEWORK_LOGGER
 from django_pgqueue.management.commands import runworker
 from django_pgqueue.models import Declaration, Job
 from django_pgqueue.worker.child.startup.advice import log_advice
-from tests.support.helpers import enqueue, here, row, wait_until, worker_config
+from tests.support.helpers import enqueue, row, run_sql, wait_until, worker_config
 from tests.support.projects import Project, server_environment
 from tests.support.workers import FreshWorker, wait_for_status
 
@@ -308,7 +308,7 @@ def test_imports_leave_no_connection_open(site, flags):
 
     site.start(flags).wait_ready()
 
-    wait_until(lambda: not here("SELECT pid FROM pg_stat_activity WHERE application_name = 'importing'"))
+    wait_until(lambda: not run_sql("SELECT pid FROM pg_stat_activity WHERE application_name = 'importing'"))
 
 
 @pytest.mark.parametrize("flags", PRELOAD)

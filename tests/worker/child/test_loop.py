@@ -13,7 +13,7 @@ from django_pgqueue.worker import threads
 from django_pgqueue.worker.claiming.prefetch import MAX_BUFFERED
 from django_pgqueue.worker.config import max_claims
 from django_pgqueue.worker.ipc.protocol import MORE, MORE_JOBS, SCAN, WAKE
-from tests.support.helpers import actor, claim_one, enqueue, enqueue_jobs, here, job_trigger, row, sql
+from tests.support.helpers import actor, claim_one, enqueue, enqueue_jobs, job_trigger, row, run_sql, sql
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -348,15 +348,15 @@ def test_old_name_does_not_release_claims_of_a_longer_name(make_driver):
 def test_error_that_only_affects_claims_is_logged_once_as_a_warning(make_driver, caplog):
     driver = make_driver()
     enqueue()
-    here("ALTER TABLE django_pgqueue_jobattempt RENAME TO elsewhere")
+    run_sql("ALTER TABLE django_pgqueue_jobattempt RENAME TO elsewhere")
     try:
-        here("UPDATE django_pgqueue_job SET attempts = 1")
+        run_sql("UPDATE django_pgqueue_job SET attempts = 1")
         with caplog.at_level(logging.WARNING, "django_pgqueue"):
             for _ in range(3):
                 driver.skip_pause()
                 driver.run_once()
     finally:
-        here("ALTER TABLE elsewhere RENAME TO django_pgqueue_jobattempt")
+        run_sql("ALTER TABLE elsewhere RENAME TO django_pgqueue_jobattempt")
 
     assert [record.levelname for record in caplog.records] == ["WARNING"]
     assert "manage.py migrate" in caplog.text

@@ -9,7 +9,7 @@ from django_pgqueue.core.outcomes import ErrorRecord, Retried, Succeeded
 from django_pgqueue.db.client import connection as connection_module
 from django_pgqueue.execution.atomic import atomically
 from django_pgqueue.worker.claiming import scanner
-from tests.support.helpers import claim_one, enqueue, enqueue_jobs, here, row
+from tests.support.helpers import claim_one, enqueue, enqueue_jobs, row, run_sql
 from tests.support.limits import ORDER
 from tests.support.proxy import Proxy
 
@@ -119,7 +119,7 @@ def test_order_continues_when_the_outcome_of_a_cancelled_job_is_lost(start):
     """Its capacity is freed after the admission checks of that transaction."""
     first, second = (enqueue(group=ORDER) for _ in range(2))
     driver = start()
-    here(
+    run_sql(
         "UPDATE django_pgqueue_job SET status = 'cancelled', finished_at = now(), lease_until = NULL WHERE id = %s",
         [first],
     )

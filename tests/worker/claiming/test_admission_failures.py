@@ -7,7 +7,7 @@ import pytest
 
 from django_pgqueue.models import Job, Worker
 from tests.support.app import tasks
-from tests.support.helpers import enqueue, enqueue_jobs, here, row, second_connection, sql, wait_until
+from tests.support.helpers import enqueue, enqueue_jobs, row, run_sql, second_connection, sql, wait_until
 from tests.support.limits import ORDER, enqueue_in
 from tests.support.maintenance import stepped_maintenance
 from tests.support.monitoring import findings, run_checks
@@ -99,7 +99,7 @@ def test_other_jobs_run_and_a_burst_waits_each_time(make_driver, caplog, fault, 
 def test_skipping_what_a_sibling_has_locked_is_no_recovery(make_driver, statement):
     driver = make_driver()
     enqueue(group=ORDER)
-    here("UPDATE django_pgqueue_lanecall SET due_at = due_at - interval '1 h'")
+    run_sql("UPDATE django_pgqueue_lanecall SET due_at = due_at - interval '1 h'")
     with missing(FLOOR):
         run_for(driver, 3)
 

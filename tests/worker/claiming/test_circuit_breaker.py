@@ -12,7 +12,7 @@ from django_pgqueue.monitoring import health
 from django_pgqueue.problems import find_problems
 from django_pgqueue.worker.ipc.protocol import RefreshPauses
 from tests.support.app import tasks
-from tests.support.helpers import actor, enqueue, enqueue_jobs, here, row
+from tests.support.helpers import actor, enqueue, enqueue_jobs, row, run_sql
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("in_english")]
 
@@ -40,7 +40,7 @@ def begin_outage():
 
 
 def make_probe_due():
-    here("UPDATE django_pgqueue_pause SET probe_at = now()")
+    run_sql("UPDATE django_pgqueue_pause SET probe_at = now()")
 
 
 def poll_and_claim(driver):
@@ -198,11 +198,11 @@ def test_a_burst_worker_without_jobs_ends_the_outage(make_driver):
 @pytest.mark.parametrize(("lasted", "minutes"), [("1 s", 10), ("150 min", 15), ("9 days", 20)])
 def test_probes_become_rarer_up_to_a_limit(lasted, minutes):
     begin_outage()
-    here("UPDATE django_pgqueue_pause SET paused_at = now() - %s::interval", [lasted])
+    run_sql("UPDATE django_pgqueue_pause SET paused_at = now() - %s::interval", [lasted])
 
     begin_outage()
 
-    assert here("SELECT round(date_part('epoch', probe_at - now()) / 60) FROM django_pgqueue_pause") == [(minutes,)]
+    assert run_sql("SELECT round(date_part('epoch', probe_at - now()) / 60) FROM django_pgqueue_pause") == [(minutes,)]
 
 
 @pytest.mark.system

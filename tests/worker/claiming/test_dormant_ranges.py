@@ -14,7 +14,7 @@ from django_pgqueue.models import Job
 from django_pgqueue.worker.claiming import cursors, scanner
 from django_pgqueue.worker.claiming.owner_names import OwnerNames
 from tests.support.drivers import ClaimerDriver
-from tests.support.helpers import actor, enqueue, enqueue_jobs, here, make_due, sql, worker_session
+from tests.support.helpers import actor, enqueue, enqueue_jobs, make_due, run_sql, sql, worker_session
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -40,7 +40,7 @@ SELECT pg_stat_get_xact_blocks_fetched('django_pgqueue_job'::regclass)
 
 
 def enqueue_for_tomorrow(names, priorities=(0,)):
-    return [job_id for (job_id,) in here(INSERT_SQL, [86_400, list(names), list(priorities)])]
+    return [job_id for (job_id,) in run_sql(INSERT_SQL, [86_400, list(names), list(priorities)])]
 
 
 @pytest.fixture
@@ -280,7 +280,7 @@ def test_every_scan_finds_every_range_with_a_due_job(session, queues, monkeypatc
             place = [[rng.choice(NAMES[:35])], [rng.choice([-5, 0, 5])]]
             match rng.randrange(5):
                 case 0:
-                    here(INSERT_SQL, [0, *place])
+                    run_sql(INSERT_SQL, [0, *place])
                 case 1:
                     sql(late, INSERT_SQL, [0, *place])
                 case 2:

@@ -11,7 +11,7 @@ from django_pgqueue.db import scan
 from django_pgqueue.worker.claiming import cursors, scanner
 from django_pgqueue.worker.claiming.scanner import Scanner, ScanThrottle
 from tests.support.drivers import ClaimerDriver
-from tests.support.helpers import actor, enqueue, enqueue_jobs, here, sql, worker_session
+from tests.support.helpers import actor, enqueue, enqueue_jobs, run_sql, sql, worker_session
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -129,7 +129,7 @@ def test_expensive_scans_shrink_the_window_and_older_jobs_are_still_found(driver
     driver.claim_all(5)
     driver.limit_lookback()
     old = enqueue()
-    here("UPDATE django_pgqueue_job SET available_at = now() - interval '1 hour' WHERE id = %s", [old])
+    run_sql("UPDATE django_pgqueue_job SET available_at = now() - interval '1 hour' WHERE id = %s", [old])
     driver.cursors.oldest = time.time() - 7200
     assert driver.claim() == []
 
@@ -193,7 +193,7 @@ def test_the_cursor_of_an_empty_range_follows_the_clock_while_scans_are_expensiv
     """The dead entries that other workers leave are read once, not by every claim."""
     enqueue_jobs(3)
     driver.claim_all(3)
-    here("UPDATE django_pgqueue_job SET available_at = now() - interval '1 hour'")
+    run_sql("UPDATE django_pgqueue_job SET available_at = now() - interval '1 hour'")
     driver.cursors.rewind(scan.QueueRange("default", 0, 0.0, 0, 0.0))
     driver.wait_until(driver.throttle.may_scan, "the next scan")
 

@@ -23,8 +23,8 @@ from tests.support.helpers import (
     database_alias,
     enqueue,
     expire_lease,
-    here,
     row,
+    run_sql,
     sql,
     wait_until,
     worker_config,
@@ -167,7 +167,7 @@ def test_a_statement_that_records_an_outcome_may_finish(session, open_session, n
     )
     with barrier(7):
         call = InThread(dead.commit if statement == "COMMIT" else lambda: dead.execute("SET CONSTRAINTS ALL IMMEDIATE"))
-        wait_until(lambda: here("SELECT 1 FROM pg_stat_activity WHERE wait_event = 'advisory'"), "the statement")
+        wait_until(lambda: run_sql("SELECT 1 FROM pg_stat_activity WHERE wait_event = 'advisory'"), "the statement")
 
         is_complete = recover_dead(session)
 
@@ -194,7 +194,7 @@ def test_an_assumed_role_does_not_hide_the_sessions(open_session, worker_role, s
 def test_without_the_privilege_the_jobs_are_still_recovered(open_session, worker_role, server_is_old, caplog, recover):  # noqa: F811
     job_id = claim()
     task = open_session(user=worker_role.name)
-    here("REVOKE EXECUTE ON FUNCTION pg_terminate_backend FROM PUBLIC")
+    run_sql("REVOKE EXECUTE ON FUNCTION pg_terminate_backend FROM PUBLIC")
     try:
         with database_alias("restricted") as restricted:
             restricted.settings_dict["USER"] = worker_role.name
@@ -202,7 +202,7 @@ def test_without_the_privilege_the_jobs_are_still_recovered(open_session, worker
             recover(session)
             session.close()
     finally:
-        here("GRANT EXECUTE ON FUNCTION pg_terminate_backend TO PUBLIC")
+        run_sql("GRANT EXECUTE ON FUNCTION pg_terminate_backend TO PUBLIC")
 
     assert row(job_id, "status") == ("pending",)
     assert is_open(task)
@@ -217,12 +217,12 @@ def test_a_killed_childs_locks_are_released_although_a_fork_has_its_socket(start
     job_id = lock_and_fork.enqueue(81).id
     worker = start_worker(BACKOFF="0").wait_ready()
     wait_for_mark("forked")
-    [fork_session] = here("SELECT pid FROM pg_stat_activity WHERE application_name ~ '^pgqueue task .* fork$'")
+    [fork_session] = run_sql("SELECT pid FROM pg_stat_activity WHERE application_name ~ '^pgqueue task .* fork$'")
 
     worker.signal_child(signal.SIGKILL)
 
     wait_for_status(job_id, "done")
-    assert fork_session in here("SELECT pid FROM pg_stat_activity")
+    assert fork_session in run_sql("SELECT pid FROM pg_stat_activity")
 
 
 @pytest.mark.linux

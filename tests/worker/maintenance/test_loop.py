@@ -11,7 +11,7 @@ from django.utils import timezone
 from django_pgqueue.models import Job
 from django_pgqueue.worker.maintenance.loop import MaintenanceThread
 from django_pgqueue.worker.maintenance.scheduler import Scheduler
-from tests.support.helpers import enqueue, here, row, wait_until, worker_config
+from tests.support.helpers import enqueue, row, run_sql, wait_until, worker_config
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -73,7 +73,7 @@ def test_other_routines_run_while_ticks_are_due(monkeypatch):
     thread = MaintenanceThread(worker_config(), "test", children=list)
     thread.start()
     try:
-        wait_until(lambda: here("SELECT name FROM django_pgqueue_worker WHERE name = 'test'"))
+        wait_until(lambda: run_sql("SELECT name FROM django_pgqueue_worker WHERE name = 'test'"))
     finally:
         thread.stop(10)
 
@@ -102,12 +102,12 @@ def test_a_missing_optional_table_is_logged_once_and_stops_nothing(table, caplog
         for routine in thread._routines:
             thread._do(routine)
 
-    here(f"ALTER TABLE django_pgqueue_{table} RENAME TO not_migrated_yet")
+    run_sql(f"ALTER TABLE django_pgqueue_{table} RENAME TO not_migrated_yet")
     try:
         run_all()
         run_all()
     finally:
-        here(f"ALTER TABLE not_migrated_yet RENAME TO django_pgqueue_{table}")
+        run_sql(f"ALTER TABLE not_migrated_yet RENAME TO django_pgqueue_{table}")
     run_all()
     thread.session.close()
 

@@ -22,9 +22,9 @@ from tests.support.helpers import (
     claim_one,
     enqueue,
     enqueue_jobs,
-    here,
     make_due,
     pausing,
+    run_sql,
     second_connection,
     sql,
     worker_config,
@@ -180,7 +180,7 @@ def test_age_is_measured_from_finished_at(prune):
 def test_timestamps_outside_the_datetime_range_do_not_break_pruning(prune, column, timestamp):
     """Only handwritten SQL can set these."""
     ids = done_jobs(3)
-    here(f"UPDATE django_pgqueue_job SET {column} = %s WHERE id = %s", [timestamp, ids[1]])
+    run_sql(f"UPDATE django_pgqueue_job SET {column} = %s WHERE id = %s", [timestamp, ids[1]])
 
     prune()
 
@@ -258,7 +258,7 @@ def test_pruning_joins_the_callers_transaction():
 def test_dead_letters_are_never_pruned():
     enqueue()
     Job.objects.settle([Failed(claim_of(claim_one()), ERROR)])
-    here("UPDATE django_pgqueue_job SET finished_at = '-infinity', created_at = '-infinity'")
+    run_sql("UPDATE django_pgqueue_job SET finished_at = '-infinity', created_at = '-infinity'")
 
     assert [prune() for prune in PRUNERS.values()] == [0, 0, 0]
 
@@ -350,7 +350,7 @@ def test_a_job_that_is_requeued_meanwhile_is_not_deleted(how):
     revived, younger, old = done_jobs(3)
     with pausing() as pause, actor() as other:
         # The statement has no UPDATE to pause at, so pause it at its DELETE.
-        here(
+        run_sql(
             "CREATE TRIGGER pause_delete BEFORE DELETE ON django_pgqueue_job"
             " FOR EACH STATEMENT EXECUTE FUNCTION pgqueue_test.pause_update()"
         )
@@ -378,7 +378,7 @@ def test_a_worker_prunes_jobs_of_its_own_and_of_removed_backends_only(session):
     """RETENTION_SECONDS is an option of one backend."""
     for alias in ("default", "reports", "removed"):
         enqueue(backend=alias)
-    here("UPDATE django_pgqueue_job SET status = 'done', finished_at = now() - interval '1 h'")
+    run_sql("UPDATE django_pgqueue_job SET status = 'done', finished_at = now() - interval '1 h'")
 
     Pruner(worker_config(retention=60.0, foreign_backends=("reports",)), session).prune()
 
@@ -389,9 +389,9 @@ def test_a_worker_prunes_jobs_of_its_own_and_of_removed_backends_only(session):
 def exports():
     """A project's table with a foreign key to jobs, as Django creates it."""
     reference = "job_id bigint REFERENCES django_pgqueue_job DEFERRABLE INITIALLY DEFERRED"
-    here(f'CREATE TABLE "100% exports" (id int, {reference})')
-    yield lambda job_id: here('INSERT INTO "100%% exports" VALUES (1, %s)', [job_id])
-    here('DROP TABLE "100% exports"')
+    run_sql(f'CREATE TABLE "100% exports" (id int, {reference})')
+    yield lambda job_id: run_sql('INSERT INTO "100%% exports" VALUES (1, %s)', [job_id])
+    run_sql('DROP TABLE "100% exports"')
 
 
 @two_connections
@@ -400,7 +400,7 @@ def test_pruning_skips_jobs_referenced_by_a_foreign_key_and_warns_once(session, 
     pruning = Pruner(worker_config(retention=60.0), session)
     kept, *others = enqueue_jobs(5)
     exports(kept), exports(kept), exports(others[-1])
-    here("UPDATE django_pgqueue_job SET status = 'done', finished_at = now() - interval '1 h'")
+    run_sql("UPDATE django_pgqueue_job SET status = 'done', finished_at = now() - interval '1 h'")
 
     with caplog.at_level(logging.WARNING, "django_pgqueue"):
         for _ in range(4):
@@ -416,7 +416,7 @@ def test_the_pruner_does_not_pause_for_jobs_that_it_keeps(session, monkeypatch):
     monkeypatch.setattr(pruner, "PRUNE_ROWS", 2)
     monkeypatch.setattr(pruner.clock, "now", lambda: 0.0)
     ids = enqueue_jobs(8)
-    here("UPDATE django_pgqueue_job SET status = 'done', finished_at = now() WHERE id >= %s", [ids[-2]])
+    run_sql("UPDATE django_pgqueue_job SET status = 'done', finished_at = now() WHERE id >= %s", [ids[-2]])
     pruning = Pruner(worker_config(retention=0), session)
 
     assert [pruning.prune() for _ in range(4)] == [0, 0, 0, pruner.SLICE_PAUSE_SECONDS]

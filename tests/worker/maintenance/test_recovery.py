@@ -30,9 +30,9 @@ from tests.support.helpers import (
     enqueue,
     enqueue_jobs,
     expire_lease,
-    here,
     make_due,
     row,
+    run_sql,
     second_connection,
     sql,
     wait_until,
@@ -70,7 +70,7 @@ def dead_child(held=(), *, blames_tasks=True):
 
 
 def expire(job_id, seconds_ago):
-    here(
+    run_sql(
         "UPDATE django_pgqueue_job SET lease_until = clock_timestamp() - make_interval(secs => %s) WHERE id = %s",
         [seconds_ago, job_id],
     )
@@ -452,7 +452,7 @@ def test_recovery_is_incomplete_while_a_direct_session_of_the_child_is_idle(dead
     child = dead_child()._replace(application_name="pgqueue child idle")
     with second_connection() as other:
         sql(other, "SET application_name = 'pgqueue child idle'")
-        wait_until(lambda: here(is_long_idle, [child.application_name]))
+        wait_until(lambda: run_sql(is_long_idle, [child.application_name]))
 
         assert not dead_children.recover(child)
 
@@ -470,7 +470,8 @@ def test_several_dead_children_are_recovered_with_their_cause_and_the_configured
 
     assert not children
     assert (
-        here("SELECT status, available_at > now() + interval '12 h' FROM django_pgqueue_job") == [("pending", True)] * 2
+        run_sql("SELECT status, available_at > now() + interval '12 h' FROM django_pgqueue_job")
+        == [("pending", True)] * 2
     )
     for attempt in JobAttempt.objects.all():
         assert attempt.error_class.endswith("WorkerCrashed") and "SIGKILL" in attempt.message

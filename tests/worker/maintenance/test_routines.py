@@ -23,9 +23,9 @@ from tests.support.helpers import (
     claim_jobs,
     enqueue,
     enqueue_jobs,
-    here,
     job_trigger,
     row,
+    run_sql,
     second_connection,
     sql,
 )
@@ -79,7 +79,7 @@ def test_with_a_backlog_for_every_routine_each_makes_progress_and_a_schedule_kee
     count = 3_000
     old, lost, expired = old_jobs(count), lost_jobs(count), expired_jobs(count)
     blocked = change(enqueue_jobs(count), status="blocked")
-    here(
+    run_sql(
         "INSERT INTO django_pgqueue_effect (key, status, token, error, held_jobs, began_at)"
         " SELECT n, 'happened', '', '', '[]', now() - interval '1 year' FROM generate_series(1, %s) AS n",
         [count],
@@ -120,7 +120,7 @@ def test_with_a_backlog_for_every_routine_each_makes_progress_and_a_schedule_kee
 
 
 def test_a_long_scan_of_the_repair_takes_turns_with_the_other_routines(start):
-    here("INSERT INTO django_pgqueue_lanefloor (lane, rank, job_id) SELECT generate_series(1, 2000), 0, 1")
+    run_sql("INSERT INTO django_pgqueue_lanefloor (lane, rank, job_id) SELECT generate_series(1, 2000), 0, 1")
     expired_jobs(3)
     maintenance = start(burst=True)
     maintenance.routine("expiry").batch.rows = maintenance.routine("expiry").batch.largest = 1
@@ -217,7 +217,7 @@ def test_a_batch_follows_the_duration_of_its_steps():
 
 def test_a_statement_timeout_shrinks_the_batch_until_the_work_is_done(start):
     old_jobs(30)
-    here(
+    run_sql(
         "CREATE FUNCTION too_slow() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN"
         " IF (SELECT count(*) FROM deleted) > 10 THEN RAISE query_canceled; END IF; RETURN NULL; END$$;"
         "CREATE TRIGGER time_out AFTER DELETE ON django_pgqueue_job REFERENCING OLD TABLE AS deleted"
@@ -226,7 +226,7 @@ def test_a_statement_timeout_shrinks_the_batch_until_the_work_is_done(start):
     try:
         start().run_for(20)
     finally:
-        here("DROP FUNCTION too_slow CASCADE")
+        run_sql("DROP FUNCTION too_slow CASCADE")
 
     assert not Job.objects.exists()
 
@@ -273,7 +273,7 @@ class TestPruningCountsRelatedRows:
 
     def test_a_job_with_many_attempts(self):
         [job_id, _] = old_jobs(2)
-        here(
+        run_sql(
             "INSERT INTO django_pgqueue_jobattempt (job_id, claim_version, attempt, outcome, counted, error_class,"
             " fingerprint, message, traceback, worker, started_at, ended_at)"
             " SELECT %s, n, n, 'error', true, '', '', '', '', '', now(), now() FROM generate_series(1, 200) AS n",

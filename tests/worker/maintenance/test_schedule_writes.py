@@ -11,7 +11,7 @@ from django.test import override_settings
 
 from django_pgqueue.models import Schedule, ScheduleProgress
 from django_pgqueue.schedules import Timing
-from tests.support.helpers import here, wait_until
+from tests.support.helpers import run_sql, wait_until
 from tests.support.schedules import SchedulingWorker, definition, jobs, make_schedule, make_tick, progress
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -29,7 +29,7 @@ def load_fixture(row, values):
 
 
 def raw_sql(row, values):
-    here(f"UPDATE django_pgqueue_schedule SET {', '.join(f'{name} = %s' for name in values)}", [*values.values()])
+    run_sql(f"UPDATE django_pgqueue_schedule SET {', '.join(f'{name} = %s' for name in values)}", [*values.values()])
 
 
 WRITES = {
@@ -75,7 +75,7 @@ def row(worker):
 
 def update_unnoticed(**values):
     with transaction.atomic():
-        here("SET LOCAL session_replication_role = replica")  # no triggers
+        run_sql("SET LOCAL session_replication_role = replica")  # no triggers
         Schedule.objects.update(**values)
 
 

@@ -19,8 +19,8 @@ from tests.support.app import tasks
 from tests.support.app.tasks import add, confirm_order
 from tests.support.helpers import (
     InThread,
-    here,
     pid_of,
+    run_sql,
     second_connection,
     sql,
     wait_for_waiter,
@@ -59,7 +59,7 @@ def worker():
 
 
 def now():
-    return here("SELECT clock_timestamp()")[0][0]
+    return run_sql("SELECT clock_timestamp()")[0][0]
 
 
 # ---- one tick, one job
@@ -497,11 +497,11 @@ def test_a_refused_job_does_not_block_other_schedules(worker, caplog):
     only.work()
     for name in definitions:
         make_tick(name)
-    here("ALTER TABLE django_pgqueue_job ADD CONSTRAINT pgqueue_test CHECK (args <> '[2, 0]')")
+    run_sql("ALTER TABLE django_pgqueue_job ADD CONSTRAINT pgqueue_test CHECK (args <> '[2, 0]')")
     try:
         only.work()
     finally:
-        here("ALTER TABLE django_pgqueue_job DROP CONSTRAINT pgqueue_test")
+        run_sql("ALTER TABLE django_pgqueue_job DROP CONSTRAINT pgqueue_test")
 
     assert sorted(job.args[0] for job in jobs()) == [0, 1, 3, 4]
     assert "pgqueue_test" in progress("c").problem
@@ -589,12 +589,12 @@ def test_a_crash_between_lock_and_commit_neither_loses_nor_doubles_a_tick(worker
     first.work()
     second.work()
     tick = make_tick("one")
-    here(
+    run_sql(
         "CREATE FUNCTION pgqueue_test() RETURNS trigger LANGUAGE plpgsql AS"
         " $$BEGIN IF current_setting('application_name') = 'dies' THEN"
         " PERFORM pg_terminate_backend(pg_backend_pid()); END IF; RETURN NEW; END$$"
     )
-    here(
+    run_sql(
         "CREATE CONSTRAINT TRIGGER pgqueue_test AFTER UPDATE ON django_pgqueue_scheduleprogress DEFERRABLE INITIALLY"
         " DEFERRED FOR EACH ROW EXECUTE FUNCTION pgqueue_test()"
     )
@@ -607,8 +607,8 @@ def test_a_crash_between_lock_and_commit_neither_loses_nor_doubles_a_tick(worker
         second.work()
         first.work()
     finally:
-        here("DROP TRIGGER pgqueue_test ON django_pgqueue_scheduleprogress")
-        here("DROP FUNCTION pgqueue_test()")
+        run_sql("DROP TRIGGER pgqueue_test ON django_pgqueue_scheduleprogress")
+        run_sql("DROP FUNCTION pgqueue_test()")
 
     assert jobs().count() == 1
     assert progress("one").last_at == tick
@@ -735,11 +735,11 @@ def test_rolling_back_a_rename_never_activates_both_schedules(worker, releases):
 def stale_statistics(request):
     """Give the schedule tables known planner statistics, and keep autovacuum from changing them."""
     tables = "django_pgqueue_schedule, django_pgqueue_scheduleprogress"
-    here(f"TRUNCATE {tables}")
+    run_sql(f"TRUNCATE {tables}")
     ScheduleProgress.objects.create(schedule=make_schedule(), planned_for=now())
-    here(f"ANALYZE {tables}")  # Only a table with rows loses the column statistics of earlier tests.
+    run_sql(f"ANALYZE {tables}")  # Only a table with rows loses the column statistics of earlier tests.
     Schedule.objects.all().delete()
-    here(f"{request.param} {tables}")
+    run_sql(f"{request.param} {tables}")
     with second_connection() as other:
         sql(other, f"BEGIN; LOCK TABLE {tables} IN SHARE UPDATE EXCLUSIVE MODE")
         yield
@@ -752,9 +752,9 @@ def test_the_rows_read_for_a_due_schedule_do_not_grow_with_their_number(worker):
     serving = worker(declares=dict.fromkeys(map(str, range(count)), definition()))
 
     def rows_read():
-        here("SELECT pg_stat_force_next_flush()")
+        run_sql("SELECT pg_stat_force_next_flush()")
         sql(serving.session.connection, "SELECT pg_stat_force_next_flush()")
-        return here(
+        return run_sql(
             "SELECT sum(seq_tup_read + idx_tup_fetch) FROM pg_stat_user_tables WHERE relname ~ 'pgqueue_schedule'"
         )[0][0]
 

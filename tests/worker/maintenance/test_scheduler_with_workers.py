@@ -10,7 +10,7 @@ import psycopg
 import pytest
 
 from django_pgqueue.models import Declaration, Job, Schedule
-from tests.support.helpers import here, wait_until
+from tests.support.helpers import run_sql, wait_until
 from tests.support.schedules import jobs
 from tests.support.servers import servers
 from tests.support.workers import PipeControlledJob, trigger_barrier
@@ -156,7 +156,7 @@ def test_ten_minutes_of_ticks_are_served_once_each_despite_crashes(start_release
 
 def sessions_serving_a_tick():
     """Return the application names of the sessions that are paused while serving a tick."""
-    return here(
+    return run_sql(
         "SELECT application_name FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'PgSleep'"
     )
 
@@ -164,13 +164,13 @@ def sessions_serving_a_tick():
 @contextmanager
 def progress_trigger(body):
     """A trigger that runs *body*, PL/pgSQL, when a tick is served."""
-    here(f"CREATE FUNCTION pgqueue_test() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN {body} RETURN NEW; END$$")
-    here(
+    run_sql(f"CREATE FUNCTION pgqueue_test() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN {body} RETURN NEW; END$$")
+    run_sql(
         "CREATE TRIGGER pgqueue_test AFTER UPDATE ON django_pgqueue_scheduleprogress"
         " FOR EACH ROW WHEN (OLD.next_at <> NEW.next_at) EXECUTE FUNCTION pgqueue_test()"
     )
     try:
         yield
     finally:
-        here("DROP TRIGGER pgqueue_test ON django_pgqueue_scheduleprogress")
-        here("DROP FUNCTION pgqueue_test()")
+        run_sql("DROP TRIGGER pgqueue_test ON django_pgqueue_scheduleprogress")
+        run_sql("DROP FUNCTION pgqueue_test()")

@@ -36,8 +36,8 @@ from tests.support.helpers import (
     SHIPPED_MIDDLEWARE,
     backend,
     claim_one,
-    here,
     receiving,
+    run_sql,
     wait_until,
     worker_config,
 )
@@ -184,7 +184,7 @@ def test_connection_of_async_middleware_is_not_released(make_slots, settings):
     settings.TASKS = {"default": backend("default", MIDDLEWARE=[f"{option_tasks.__name__}.Querying"])}
 
     async def work():
-        return [(await sync_to_async(here)("SHOW app.tenant"))[0][0] for _ in range(2)] == ["acme"] * 2
+        return [(await sync_to_async(run_sql)("SHOW app.tenant"))[0][0] for _ in range(2)] == ["acme"] * 2
 
     assert ended(submit(make_slots(1), work, tasks.act_sharing)).outcome.result == "true"
 

@@ -14,7 +14,7 @@ from django_pgqueue.execution.connections import committing, read_only
 from django_pgqueue.sources import borrowing_connections
 from tests.support.app import tasks
 from tests.support.app.models import Mark
-from tests.support.helpers import here, sql
+from tests.support.helpers import run_sql, sql
 from tests.support.slots import ended, submit
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
@@ -41,7 +41,7 @@ def test_attempt_is_refunded_if_only_its_second_connection_reaches_the_old_prima
 def test_write_in_a_transaction_that_the_task_made_read_only_counts(make_slots):
     @transaction.atomic
     def write():
-        here("SET TRANSACTION READ ONLY")
+        run_sql("SET TRANSACTION READ ONLY")
         Mark.objects.create(note="refused")
 
     assert type(ended(submit(make_slots(1), write)).outcome) is Retried
@@ -127,7 +127,7 @@ def test_another_read_only_database_counts_as_a_replica_unless_it_holds_the_jobs
 @every_use
 def test_write_in_a_session_that_the_task_made_read_only_counts(make_slots, use):
     def write():
-        here("SET default_transaction_read_only = on")
+        run_sql("SET default_transaction_read_only = on")
         write_to()
 
     assert outcome_of(make_slots(1), *use(write)) is Retried

@@ -24,8 +24,8 @@ from tests.support.event_loop import make_job, submit
 from tests.support.helpers import (
     PATIENCE_SECONDS,
     InThread,
-    here,
     pid_of,
+    run_sql,
     second_connection,
     sql,
     wait_for_sleeper,
@@ -364,7 +364,7 @@ def test_statement_is_cancelled_on_a_connection_opened_by_a_receiver(make_slots)
         try:
             [outcome] = outcomes_of([job])
         finally:
-            here("SELECT pg_cancel_backend(%s)", [pid])  # Otherwise the slot could not stop.
+            run_sql("SELECT pg_cancel_backend(%s)", [pid])  # Otherwise the slot could not stop.
     finally:
         task_started.disconnect(connect)
 

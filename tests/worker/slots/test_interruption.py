@@ -22,8 +22,8 @@ from django_pgqueue.worker.slots.interruption import MAX_SENDS, AsyncTaskCall, S
 from tests.support.helpers import (
     PATIENCE_SECONDS,
     database_alias,
-    here,
     pid_of,
+    run_sql,
     second_connection,
     wait_for_sleeper,
     wait_until,
@@ -351,11 +351,11 @@ def test_task_never_handles_the_error_of_its_cancelled_statement(monkeypatch):
     def handle_errors():
         try:
             with transaction.atomic():
-                here("SELECT pg_sleep(600)")
+                run_sql("SELECT pg_sleep(600)")
         except OperationalError:
             seen.append("error")
         finally:
-            seen.append(here("SELECT 'cleanup'")[0][0])
+            seen.append(run_sql("SELECT 'cleanup'")[0][0])
 
     monkeypatch.setattr(SyncTaskCall, "cancel_statements", cancel_and_fall_behind)
     running = Running(handle_errors)
@@ -383,7 +383,7 @@ def test_statement_is_abandoned_while_the_network_is_down(libpq):
         running.call.interrupt(TaskTimeout)
 
         assert isinstance(running.result(), TaskTimeout)
-    here("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE query LIKE 'SELECT pg_sleep%%'")
+    run_sql("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE query LIKE 'SELECT pg_sleep%%'")
 
 
 @pytest.mark.parametrize("is_ours", [True, False])
@@ -398,9 +398,9 @@ def test_session_is_terminated_only_if_its_process_id_is_still_ours(is_ours):
 
         query_cancel._terminate_session(wrapper, raw if is_ours else SimpleNamespace(fileno=raw.fileno, info=info))
 
-        wait_until(lambda: len(here(CLIENTS_SQL)) == (1 if is_ours else 2), "the request to end")
+        wait_until(lambda: len(run_sql(CLIENTS_SQL)) == (1 if is_ours else 2), "the request to end")
         assert (count_sleepers(), pid_of(other)) == (0 if is_ours else 1, info.backend_pid)
-        here(f"SELECT pg_terminate_backend(pid, 10000) FROM ({CLIENTS_SQL}) AS clients WHERE wait_event = 'PgSleep'")
+        run_sql(f"SELECT pg_terminate_backend(pid, 10000) FROM ({CLIENTS_SQL}) AS clients WHERE wait_event = 'PgSleep'")
 
 
 def test_function_that_returns_during_the_cancel_is_not_interrupted():

@@ -22,7 +22,7 @@ from django_pgqueue.execution.current import current
 from django_pgqueue.worker.slots.stacks import format_job_stack
 from tests.support.app import tasks
 from tests.support.app.models import Mark
-from tests.support.helpers import backend, here, receiving, wait_for_sleeper
+from tests.support.helpers import backend, receiving, run_sql, wait_for_sleeper
 from tests.support.slots import ended, submit
 from tests.support.tracing import project as project
 
@@ -112,7 +112,8 @@ def test_nothing_leaks_into_the_next_job(path):
         return seen
 
     def look_and_change_session():
-        return here("SELECT current_setting('statement_timeout'), set_config('statement_timeout', '77s', false)")[0][0]
+        query = "SELECT current_setting('statement_timeout'), set_config('statement_timeout', '77s', false)"
+        return run_sql(query)[0][0]
 
     results = {path.run(look_and_change).outcome.result for _ in range(2)}
     results |= {path.run(sync_call=look_and_change).outcome.result for _ in range(2)}
@@ -132,7 +133,7 @@ def test_jobs_of_a_slot_share_its_cache_clients(path):
 
 
 def test_transaction_left_open_fails_the_attempt(path):
-    attempted = path.run(sync_call=lambda: here("BEGIN") or Mark.objects.create(note="lost").pk)
+    attempted = path.run(sync_call=lambda: run_sql("BEGIN") or Mark.objects.create(note="lost").pk)
 
     assert "not committed" in attempted.outcome.error.message
     assert path.run(sync_call=Mark.objects.count).outcome.result == "0"
@@ -143,7 +144,7 @@ def test_transaction_left_open_fails_the_attempt(path):
     [(TaskTimeout, Retried), (TaskCancelled, Released), (ClaimLost, Released), (Interrupted, Released)],
 )
 def test_interruption_cancels_the_statement_and_frees_the_slot(path, reason, outcome):
-    job = path.submit(sync_call=lambda: here("SELECT pg_sleep(600)"))
+    job = path.submit(sync_call=lambda: run_sql("SELECT pg_sleep(600)"))
     wait_for_sleeper()
     stack = format_job_stack(job.row.id, path.slots.running())
 
@@ -160,11 +161,11 @@ def test_sync_receiver_runs_outside_the_loop_and_prepares_the_job(path):
     def prepare(**kwargs):
         threads.append(threading.current_thread().name)
         translation.activate("de")
-        here("SET app.tenant = 'acme'")
+        run_sql("SET app.tenant = 'acme'")
 
     with receiving(task_started, prepare):
         language = path.run(translation.get_language).outcome.result
-        tenant = path.run(sync_call=lambda: here("SHOW app.tenant")[0][0]).outcome.result
+        tenant = path.run(sync_call=lambda: run_sql("SHOW app.tenant")[0][0]).outcome.result
 
     assert (language, tenant) == ('"de"', '"acme"')
     assert len(threads) == 2 and all(name.startswith("pgqueue-slot") for name in threads)

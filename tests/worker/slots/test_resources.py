@@ -31,7 +31,7 @@ from django_pgqueue.worker.slots.monitor import SlotMonitor
 from django_pgqueue.worker.slots.stopping.stop import AttemptStop
 from tests.support.app import tasks
 from tests.support.app.models import Mark
-from tests.support.helpers import PATIENCE_SECONDS, here, wait_for_sleeper, wait_until
+from tests.support.helpers import PATIENCE_SECONDS, run_sql, wait_for_sleeper, wait_until
 from tests.support.slots import ended, slot_threads, spin, stopped, submit
 from tests.support.workers import is_alive
 
@@ -45,7 +45,7 @@ def gate():
 
 
 def session_id():
-    return here("SELECT pg_backend_pid()")[0][0]
+    return run_sql("SELECT pg_backend_pid()")[0][0]
 
 
 # ---- sessions
@@ -63,7 +63,7 @@ def test_a_session_that_is_still_in_use_is_ended_and_not_passed_on(make_slots, m
     first, second = (ended(submit(slots, action)).outcome.result for action in (leave_it_locked, session_id))
 
     assert first != second
-    wait_until(lambda: not here("SELECT pid FROM pg_stat_activity WHERE pid = %s", [first]), "the session to end")
+    wait_until(lambda: not run_sql("SELECT pid FROM pg_stat_activity WHERE pid = %s", [first]), "the session to end")
 
 
 def test_a_generator_of_an_earlier_job_cannot_roll_back_a_transaction(make_slots):
@@ -170,7 +170,7 @@ def test_an_interruption_drops_queued_calls_but_not_the_cleanup(make_slots):
     are_queued = threading.Event()
 
     async def work():
-        calls = [sync_to_async(here)("SELECT pg_sleep(600)"), Mark.objects.acreate(note="queued")]
+        calls = [sync_to_async(run_sql)("SELECT pg_sleep(600)"), Mark.objects.acreate(note="queued")]
         both = asyncio.gather(*calls, return_exceptions=True)
         asyncio.get_running_loop().call_soon(are_queued.set)
         try:
@@ -203,9 +203,9 @@ def test_a_cancel_request_ends_before_the_next_statement_starts(make_slots, monk
     def query():
         threads_seen.append(threading.get_ident())
         try:
-            here("SELECT pg_sleep(600)")
+            run_sql("SELECT pg_sleep(600)")
         finally:
-            steps.append(here("SELECT 'cleanup'")[0][0])
+            steps.append(run_sql("SELECT 'cleanup'")[0][0])
 
     monkeypatch.setattr(query_cancel, "_cancel", cancel_slowly)
     job = submit(make_slots(1), partial(in_thread, query), tasks.act_async)

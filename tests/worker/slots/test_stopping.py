@@ -31,7 +31,7 @@ from tests.support.app import tasks
 from tests.support.app.correct_tasks import gathered, in_a_group
 from tests.support.app.models import Mark
 from tests.support.app.untidy_tasks import ASYNC_ROUTES, SYNC_ROUTES, join_a_thread
-from tests.support.helpers import PATIENCE_SECONDS, here, wait_for_sleeper, wait_until
+from tests.support.helpers import PATIENCE_SECONDS, run_sql, wait_for_sleeper, wait_until
 from tests.support.slots import ended, spin, stopped, submit
 from tests.support.slow_queries import SLOW_QUERIES
 from tests.support.workers import barrier, is_alive
@@ -73,7 +73,7 @@ class Handler:
             raise
         finally:
             connection.close()
-            self.seen.append(here("SELECT 'cleaned', pg_sleep(0.03)")[0][0])
+            self.seen.append(run_sql("SELECT 'cleaned', pg_sleep(0.03)")[0][0])
             connection.close()
 
     def wait_for_program(self):
@@ -135,7 +135,7 @@ def _close_programs(monkeypatch):
 
 
 def wait_for_lock():
-    wait_until(lambda: here("SELECT pid FROM pg_locks WHERE locktype = 'advisory' AND NOT granted"))
+    wait_until(lambda: run_sql("SELECT pid FROM pg_locks WHERE locktype = 'advisory' AND NOT granted"))
 
 
 # ---- code sees the interruption
@@ -144,7 +144,7 @@ def wait_for_lock():
 @pytest.mark.parametrize("route", [*COMMON_ROUTES, "own loop's pool", "shared pool"])
 def test_a_cancelled_query_raises_the_interruption(make_slots, handler, route):
     slots = make_slots(2)
-    job = submit_on(slots, route, handler()(lambda: here("SELECT pg_sleep(600)")))
+    job = submit_on(slots, route, handler()(lambda: run_sql("SELECT pg_sleep(600)")))
     wait_for_sleeper()
 
     time_out(job)
@@ -177,10 +177,10 @@ def test_each_kind_of_query_raises_the_interruption_and_allows_a_cleanup(make_sl
 def test_a_cleanup_gets_the_errors_of_its_own_pipeline(make_slots):
     def query():
         try:
-            here("SELECT pg_sleep(600)")
+            run_sql("SELECT pg_sleep(600)")
         finally:
             with suppress(OperationalError), transaction.atomic():
-                here("SET LOCAL statement_timeout = 20")
+                run_sql("SET LOCAL statement_timeout = 20")
                 SLOW_QUERIES["executemany"]()
             Mark.objects.create(note="cleaned")
 
@@ -194,7 +194,7 @@ def test_a_cleanup_gets_the_errors_of_its_own_pipeline(make_slots):
 
 def test_a_terminated_session_raises_the_interruption(make_slots, handler, monkeypatch):
     monkeypatch.setattr(query_cancel, "_cancel", query_cancel._terminate_session)
-    job = submit_on(make_slots(2), "to_thread", handler()(lambda: here("SELECT pg_sleep(600)")))
+    job = submit_on(make_slots(2), "to_thread", handler()(lambda: run_sql("SELECT pg_sleep(600)")))
     wait_for_sleeper()
 
     time_out(job)
@@ -251,9 +251,9 @@ def test_a_wait_for_a_connection_raises_the_interruption(make_slots, handler, mo
     monkeypatch.setattr(connection_limit, "POLL_SECONDS", 0.01)
     slots = make_slots(2, max_connections=1)
     with barrier(1):
-        holder = submit(slots, lambda: here("SELECT pg_advisory_xact_lock(1)"))
+        holder = submit(slots, lambda: run_sql("SELECT pg_advisory_xact_lock(1)"))
         wait_for_lock()
-        job = submit_on(slots, "sync_to_async", handler()(lambda: here("SELECT 1")))
+        job = submit_on(slots, "sync_to_async", handler()(lambda: run_sql("SELECT 1")))
         wait_until(lambda: job.resources and job.resources.permits)
 
         job.interrupt(TaskTimeout)
@@ -269,12 +269,12 @@ def test_a_wait_for_a_connection_does_not_fail_because_its_attempt_ends(make_slo
     slots, leftovers = make_slots(2, max_connections=1), []
 
     async def work():
-        leftovers.append(asyncio.ensure_future(ROUTES[route](handler()(lambda: here("SELECT 1")))))
+        leftovers.append(asyncio.ensure_future(ROUTES[route](handler()(lambda: run_sql("SELECT 1")))))
         while not current_resources.get().permits:
             await asyncio.sleep(0.01)
 
     with barrier(1):
-        holder = submit(slots, lambda: here("SELECT pg_advisory_xact_lock(1)"))
+        holder = submit(slots, lambda: run_sql("SELECT pg_advisory_xact_lock(1)"))
         wait_for_lock()
         ended(submit(slots, work, tasks.act_async))
 
@@ -286,7 +286,7 @@ def test_a_coroutine_whose_call_is_stopped_gets_cancelled_error(make_slots):
     siblings = []
 
     async def work():
-        siblings.append(asyncio.create_task(asyncio.to_thread(here, "SELECT pg_sleep(600)")))
+        siblings.append(asyncio.create_task(asyncio.to_thread(run_sql, "SELECT pg_sleep(600)")))
         await asyncio.wait(siblings)
 
     job = submit(make_slots(2), work, tasks.act_async)
@@ -344,12 +344,12 @@ def test_a_late_cancellation_does_not_reach_the_thread_s_next_call(make_slots, m
 
     def first():
         threads.append(threading.current_thread())
-        here("SELECT pg_advisory_xact_lock(1)")
+        run_sql("SELECT pg_advisory_xact_lock(1)")
 
     def following():
         seen.append("next call")
         with pytest.raises(OperationalError) as own_error:
-            here("SET LOCAL statement_timeout = 1; SELECT pg_sleep(600)")
+            run_sql("SET LOCAL statement_timeout = 1; SELECT pg_sleep(600)")
         seen.append(type(own_error.value.__cause__))
 
     def cancel_too_late(wrapper, raw):
@@ -394,10 +394,10 @@ def test_all_coroutines_clean_up_in_the_job_s_session_before_the_attempt_ends(ma
             await asyncio.Event().wait()
         finally:
             for _ in range(calls):
-                seen.extend(await sync_to_async(here)("SELECT current_setting('app.tenant', true), pg_sleep(0.02)"))
+                seen.extend(await sync_to_async(run_sql)("SELECT current_setting('app.tenant', true), pg_sleep(0.02)"))
 
     async def work():
-        await sync_to_async(here)("SET app.tenant = 'shop'")
+        await sync_to_async(run_sql)("SET app.tenant = 'shop'")
         await manner([partial(member, calls) for calls in range(3)])
 
     job = submit_coroutine(make_slots(2), place, work)
@@ -456,7 +456,7 @@ def test_a_queued_record_is_written(make_slots, place):
         is_queued.set()
 
     async def charge():
-        busy.append(asyncio.ensure_future(sync_to_async(here)("SELECT pg_sleep(600)")))
+        busy.append(asyncio.ensure_future(sync_to_async(run_sql)("SELECT pg_sleep(600)")))
         busy.append(asyncio.ensure_future(signal()))
         return 1
 
@@ -480,7 +480,7 @@ def test_a_queued_record_does_not_depend_on_its_coroutine(make_slots, obstacle):
         has_happened, busy = asyncio.Event(), []
 
         async def charge():
-            busy.append(asyncio.ensure_future(sync_to_async(here)("SELECT pg_sleep(600)")))
+            busy.append(asyncio.ensure_future(sync_to_async(run_sql)("SELECT pg_sleep(600)")))
             has_happened.set()
 
         effect = asyncio.ensure_future(aonce("charge", charge))
@@ -510,7 +510,7 @@ def test_the_statement_of_a_record_is_not_cancelled(make_slots, monkeypatch, rou
     happened = effect_statements.happened
 
     def wait_and_record(*args, **kwargs):
-        here("SET LOCAL lock_timeout = 0; SELECT pg_advisory_xact_lock(1)")
+        run_sql("SET LOCAL lock_timeout = 0; SELECT pg_advisory_xact_lock(1)")
         return happened(*args, **kwargs)
 
     monkeypatch.setattr(effect_statements, "happened", wait_and_record)
@@ -530,7 +530,7 @@ def test_a_short_query_that_a_running_call_makes_after_the_interruption_complete
             is_inside.set()
             may_continue.wait(PATIENCE_SECONDS)
         finally:
-            seen.extend(here("SELECT pg_advisory_xact_lock(1)"))
+            seen.extend(run_sql("SELECT pg_advisory_xact_lock(1)"))
 
     with barrier(1):
         job = submit_on(make_slots(2), "to_thread", call)
@@ -551,7 +551,7 @@ def test_a_call_is_not_interrupted_again_while_it_cleans_up(make_slots):
 
     def call():
         try:
-            here("SELECT pg_sleep(600)")
+            run_sql("SELECT pg_sleep(600)")
         finally:
             wait_until(lambda: job.task_call.reason)
             job.resources.raise_interruption()  # As a wait for a connection or a quota does.
@@ -571,10 +571,10 @@ def test_the_connection_can_clean_up_although_its_response_is_late(make_slots, m
 
     def work():
         try:
-            here("SELECT pg_advisory_xact_lock(1)")
-            seen.extend(here("SELECT 'next query'"))
+            run_sql("SELECT pg_advisory_xact_lock(1)")
+            seen.extend(run_sql("SELECT 'next query'"))
         finally:
-            seen.extend(here("SELECT 'cleaned'"))
+            seen.extend(run_sql("SELECT 'cleaned'"))
 
     def respond(seconds):
         lock.release()
@@ -601,7 +601,7 @@ INSERT INTO slow VALUES (1)
 
 
 def wait_in_query():
-    here("SELECT pg_advisory_xact_lock(1)")
+    run_sql("SELECT pg_advisory_xact_lock(1)")
 
 
 def wait_in_savepoint():
@@ -617,7 +617,7 @@ def wait_in_savepoint():
 def wait_in_commit():
     with transaction.atomic():
         transaction.on_commit(partial(Mark.objects.create, note="not committed"))
-        here(SLOW_COMMIT_SQL)
+        run_sql(SLOW_COMMIT_SQL)
 
 
 @pytest.mark.parametrize("wait", [wait_in_query, wait_in_savepoint, wait_in_commit])
@@ -787,7 +787,7 @@ def test_a_soft_timeout_leaves_the_cleanup_after_an_interruption_alone(make_slot
             is_inside.set()
             spin()
         finally:
-            seen.extend(here("SELECT pg_advisory_xact_lock(1)"))
+            seen.extend(run_sql("SELECT pg_advisory_xact_lock(1)"))
 
     with barrier(1):
         job = submit(make_slots(2), partial(call_with_soft_timeout, work, 600, TimeoutError))

@@ -37,8 +37,8 @@ from tests.support.helpers import (
     enqueue,
     enqueue_jobs,
     fall_asleep,
-    here,
     new_job,
+    run_sql,
     second_connection,
     sql,
     wait_for_lock_wait,
@@ -67,7 +67,7 @@ def worker(monkeypatch):
 
 def advisory_locks():
     """How many advisory locks are held in this database."""
-    return here(
+    return run_sql(
         "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND granted"
         " AND database = (SELECT oid FROM pg_database WHERE datname = current_database())"
     )[0][0]
@@ -142,7 +142,7 @@ class TestAcquiringLocks:
     def test_future_jobs_notify_if_due_before_the_latest_possible_poll(self, worker):
         """With POLL_SECONDS of an hour plus jitter, such a job would otherwise wait for the next poll."""
         sleeper = worker().fall_asleep()
-        times = here("SELECT clock_timestamp() + interval '72 min', clock_timestamp() + interval '76 min'")[0]
+        times = run_sql("SELECT clock_timestamp() + interval '72 min', clock_timestamp() + interval '76 min'")[0]
 
         enqueue(run_after=times[1])
         assert sleeper.run_once() == []
@@ -373,7 +373,7 @@ class TestSeveralWorkers:
         leader, other = worker().fall_asleep(), worker().idles()
         other.run_once()
 
-        here("SELECT pg_terminate_backend(%s)", [leader.connection.info.backend_pid])
+        run_sql("SELECT pg_terminate_backend(%s)", [leader.connection.info.backend_pid])
         enqueue()  # neither is notified
 
         wait_until(lambda: "scan" in other.idles().run_once(), "the other to scan")
@@ -419,7 +419,7 @@ class TestLostConnections:
         sleeper = worker().idles()
         with in_flight():
             sleeper.run_once()
-            here("SELECT pg_terminate_backend(%s)", [sleeper.dispatcher.locks._waiting.info.backend_pid])
+            run_sql("SELECT pg_terminate_backend(%s)", [sleeper.dispatcher.locks._waiting.info.backend_pid])
 
             with pytest.raises(psycopg.OperationalError):
                 wait_until(lambda: sleeper.idles().run_once() and False, "the end of the connection")
@@ -429,14 +429,14 @@ class TestLostConnections:
         sleeper = worker().fall_asleep()
         sleeper.dispatcher.locks.check()
 
-        here("ALTER TABLE django_pgqueue_job RENAME TO job_of_before")
-        here("CREATE TABLE django_pgqueue_job (LIKE job_of_before)")
+        run_sql("ALTER TABLE django_pgqueue_job RENAME TO job_of_before")
+        run_sql("CREATE TABLE django_pgqueue_job (LIKE job_of_before)")
         try:
             with pytest.raises(psycopg.OperationalError, match="recreated"):
                 sleeper.dispatcher.locks.check()
         finally:
-            here("DROP TABLE django_pgqueue_job")
-            here("ALTER TABLE job_of_before RENAME TO django_pgqueue_job")
+            run_sql("DROP TABLE django_pgqueue_job")
+            run_sql("ALTER TABLE job_of_before RENAME TO django_pgqueue_job")
 
     def test_losing_the_connection_of_an_awaited_lock_raises(self, worker):
         sleeper = worker().idles()
@@ -444,7 +444,7 @@ class TestLostConnections:
             sleeper.run_once()
         sleeper.run_until_asleep()
 
-        here("SELECT pg_terminate_backend(%s)", [sleeper.dispatcher.locks._waiting.info.backend_pid])
+        run_sql("SELECT pg_terminate_backend(%s)", [sleeper.dispatcher.locks._waiting.info.backend_pid])
 
         assert sleeper.dispatcher.locks.descriptors
         with pytest.raises(psycopg.OperationalError):
@@ -502,14 +502,14 @@ class TestOption:
         with second_connection() as sleeper:
             fall_asleep(sleeper)
 
-            here("BEGIN")
+            run_sql("BEGIN")
             tasks.add.enqueue(1, 2)
             if can_prepare:
-                here("PREPARE TRANSACTION 'second phase'")
-                here("COMMIT PREPARED 'second phase'")
+                run_sql("PREPARE TRANSACTION 'second phase'")
+                run_sql("COMMIT PREPARED 'second phase'")
             else:
                 with pytest.raises(DatabaseError, match="LISTEN, UNLISTEN, or NOTIFY"):
-                    here("PREPARE TRANSACTION 'second phase'")
+                    run_sql("PREPARE TRANSACTION 'second phase'")
 
         assert Job.objects.count() == can_prepare
 
@@ -522,10 +522,10 @@ class TestOption:
             before = {"cancel": lambda: claim_jobs(1), "requeue": Job.objects.cancel, "unhold": Job.objects.hold}
             before[action]()
 
-            here("BEGIN")
+            run_sql("BEGIN")
             changed = getattr(actions, action.upper()).change(connections["default"], [job_id])
-            here("PREPARE TRANSACTION 'second phase'")
-            here("ROLLBACK PREPARED 'second phase'")
+            run_sql("PREPARE TRANSACTION 'second phase'")
+            run_sql("ROLLBACK PREPARED 'second phase'")
 
         assert set(changed) == {job_id}
 
@@ -596,7 +596,7 @@ class TestProcesses:
     def test_only_one_of_many_idle_children_scans_for_a_job(self, start_worker):
         """Each job costs few statements, however many children there are."""
         jobs, children = 20, 4
-        [(tomorrow,)] = here("SELECT clock_timestamp() + interval '1 day'")
+        [(tomorrow,)] = run_sql("SELECT clock_timestamp() + interval '1 day'")
         enqueue(run_after=tomorrow)  # so each child knows the range, and claims whenever it is woken
         with Proxy.to_database() as proxy:
             worker = start_worker("--processes", f"{children}", DATABASE_URL=proxy.url, POLL_SECONDS="600")

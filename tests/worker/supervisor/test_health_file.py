@@ -13,7 +13,7 @@ from django_pgqueue.worker.supervisor import health_file
 from django_pgqueue.worker.supervisor.health_file import HealthFile
 from tests.support.app.worker_tasks import leave_mark
 from tests.support.documents import DOCS
-from tests.support.helpers import here, wait_until
+from tests.support.helpers import run_sql, wait_until
 from tests.support.proxy import Proxy
 from tests.support.roles import worker_role as worker_role
 from tests.support.workers import OFTEN, PipeControlledJob
@@ -90,7 +90,7 @@ def test_it_goes_stale_while_logins_are_rejected(start_worker, worker_role, path
     if refused == "task":
         leave_mark.enqueue("refused")
     else:
-        here(
+        run_sql(
             "SELECT pg_terminate_backend(pid) FROM pg_stat_activity"
             " WHERE datname = current_database() AND application_name ~ '^pgqueue maintenance'"
         )

@@ -12,7 +12,7 @@ from django_pgqueue.core.parsing import parse_address
 from django_pgqueue.management import probes
 from django_pgqueue.models import Worker
 from django_pgqueue.worker.supervisor import health_port
-from tests.support.helpers import here, wait_until
+from tests.support.helpers import run_sql, wait_until
 from tests.support.probes import free_port, probe
 from tests.support.proxy import Proxy
 from tests.support.roles import worker_role as worker_role
@@ -156,7 +156,7 @@ def test_a_rejected_login_fails_the_probe_except_during_a_shutdown(start_worker,
     wait_until(lambda: statuses(port) == (200, 200) and Worker.objects.exists())
     PipeControlledJob(tmp_path)
     worker_role.alter("NOLOGIN")
-    here(
+    run_sql(
         "SELECT pg_terminate_backend(pid) FROM pg_stat_activity"
         " WHERE datname = current_database() AND application_name ~ '^pgqueue maintenance'"
     )

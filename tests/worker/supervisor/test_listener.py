@@ -21,7 +21,7 @@ from tests.support.helpers import (
     PATIENCE_SECONDS,
     database_alias,
     enqueue,
-    here,
+    run_sql,
     second_connection,
     sql,
     wait_until,
@@ -51,7 +51,7 @@ class TestDirectly:
         worker = start_worker(**NO_POLLING).wait_ready()
         for number in range(3):
             pid, _, _ = wait_until(listener, "a listener")
-            here("SELECT pg_terminate_backend(%s)", [pid])
+            run_sql("SELECT pg_terminate_backend(%s)", [pid])
             wait_until(lambda pid=pid: (listener() or (pid,))[0] != pid, "another listener")
 
             run_by_notification(f"first {number}", f"second {number}")
@@ -68,7 +68,7 @@ class TestDirectly:
         run_by_notification("after them")
 
         wait_until(lambda: (listener() or ())[1:] == ("idle", True), "the listener to be idle")
-        assert here("SELECT pg_notification_queue_usage()")[0][0] < 0.01
+        assert run_sql("SELECT pg_notification_queue_usage()")[0][0] < 0.01
         assert worker.stop() == 0
 
     def test_djangos_pool_is_not_treated_as_a_pooler(self, start_worker):
@@ -127,7 +127,7 @@ class Listening(Listener):
     def assert_receives(self):
         """Assert that the newest connection is the leader and receives notifications."""
         wait_until(
-            lambda: here(f"NOTIFY {CANCEL_CHANNEL}") or self._check_requested.is_set(), "a cancellation to arrive"
+            lambda: run_sql(f"NOTIFY {CANCEL_CHANNEL}") or self._check_requested.is_set(), "a cancellation to arrive"
         )
         wait_until(lambda: (listener() or (0,))[0] == newest_listener(), "it to lead")
         wait_until(lambda: self.sleeps, "it to sleep")
@@ -137,7 +137,7 @@ class Listening(Listener):
 
 
 def newest_listener():
-    found = here(
+    found = run_sql(
         "SELECT pid FROM pg_stat_activity WHERE datname = current_database()"
         " AND application_name LIKE 'pgqueue listener%' ORDER BY backend_start DESC LIMIT 1"
     )
@@ -260,7 +260,7 @@ class TestHalfOpen:
 
 
 def waits_for_a_lock():
-    return here(
+    return run_sql(
         "SELECT 1 FROM pg_stat_activity WHERE datname = current_database()"
         " AND application_name LIKE 'pgqueue bell%' AND wait_event_type = 'Lock'"
     )
@@ -287,7 +287,7 @@ class TestThroughPgBouncer:
             assert listener() is None  # a shared session must not hold a lock
             leave_mark.enqueue_many([[f"{number}"] for number in range(200)])
             wait_until(lambda: not Job.objects.exclude(status="done").exists(), "all jobs")
-            here(
+            run_sql(
                 "SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity"
                 " WHERE datname = current_database() AND pid <> pg_backend_pid()"
             )
