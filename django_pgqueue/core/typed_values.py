@@ -10,6 +10,7 @@ A name only selects an entry of _PARSERS, so a row cannot name a class to import
 """
 
 import re
+import warnings
 from collections.abc import Callable
 from datetime import MAXYEAR, MINYEAR, date, datetime, time, timedelta
 from decimal import Decimal
@@ -58,7 +59,9 @@ def check_subclass(value: Any, name: str) -> None:
     if value != value:
         raise ValueError(f"{name} contains {value}, which is not a date or a duration. Use None instead.")
     if getattr(value, "nanosecond", 0) or getattr(value, "nanoseconds", 0):
-        raise ValueError(f"{name} contains {value}, whose nanoseconds cannot be stored. Use floor('us') first.")
+        # Not an error, because a mean or a float has them by chance. Python shows an identical warning only once.
+        message = "A job stores microseconds, so the nanoseconds of a value are discarded. Use floor('us') first."
+        warnings.warn(message, RuntimeWarning, stacklevel=1)
     if isinstance(value, date):
         is_intact = MINYEAR <= value.year <= MAXYEAR
     else:

@@ -95,7 +95,7 @@ def _avoid_duplicate(record: logging.LogRecord) -> bool:
     for handler in logging.root.handlers if logger.propagate else ():
         if getattr(handler, "stream", None) is sys.stderr and handler.level <= record.levelno and not handler.filters:
             if _has_basic_format(handler):
-                handler.addFilter(_is_from_other_logger)
+                handler.addFilter(_is_not_written_by_default)
             else:
                 is_needed = False
     return is_needed
@@ -108,8 +108,9 @@ def _has_basic_format(handler: logging.Handler) -> bool:
     return False
 
 
-def _is_from_other_logger(record: logging.LogRecord) -> bool:
-    return record.name.partition(".")[0] != logger.name
+def _is_not_written_by_default(record: logging.LogRecord) -> bool:
+    has_default_handler = any(_avoid_duplicate in each.filters for each in logger.handlers)  # dictConfig() removes it.
+    return not has_default_handler or record.name.partition(".")[0] != logger.name
 
 
 def _is_not_routine(record: logging.LogRecord) -> bool:

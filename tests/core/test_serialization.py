@@ -371,8 +371,6 @@ class Absolute(datetime.timedelta):
     ("value", "reason"),
     [
         (Missing(1, 1, 1), "Use None instead"),
-        (Precise(2030, 5, 17), "nanoseconds"),
-        (PreciseDuration(1), "nanoseconds"),
         (Distant(1970, 1, 1), "cannot represent"),
         (Absolute(-1), "cannot represent"),
     ],
@@ -383,6 +381,16 @@ def test_a_subclass_that_would_arrive_as_another_value_is_refused(value, reason)
         encode_call(lambda row: None, False, [{"ends": value}], {}, typed=True)
     with pytest.raises(ValueError, match=reason):
         encode_return_value([value], typed=True)
+
+
+@pytest.mark.parametrize(
+    ("value", "stored"), [(Precise(2030, 5, 17), "2030-05-17T00:00:00"), (PreciseDuration(1), "P1DT00H00M00S")], ids=str
+)
+def test_nanoseconds_are_discarded_with_a_warning(value, stored):
+    with pytest.warns(RuntimeWarning, match="nanoseconds of a value are discarded"):
+        text, _ = encode_return_value(value, typed=True)
+
+    assert json.loads(text) == stored
 
 
 def test_a_subclass_that_arrives_intact_is_accepted():

@@ -77,9 +77,9 @@ def test_a_login_has_a_timeout_unless_the_project_has_chosen(monkeypatch, lease,
 RESENDS = [0.2, 0.6, 1.4, 3, 6, 13, 26, 52, 104, 208]  # Linux doubles the pause, beginning at 0.2 s.
 
 
-def lost_after(resends=RESENDS, answered_at=(), renewed_at=()):
+def lost_after(resends=RESENDS, answered_at=(), renewed_at=(), is_jobs_database=True):
     """Return the second at which a connection counts as lost, if its packets are resent and answered at these times."""
-    watch = silent_failures._Watch(75)
+    watch = silent_failures._Watch(75, is_jobs_database)
     for now in range(1, 300):
         answer = max((at for at in answered_at if at <= now), default=0)
         state = TcpState(sum(answer < at <= now for at in resends), now - answer)
@@ -99,6 +99,12 @@ def test_after_an_outage_the_next_resend_decides():
     assert lost_after(RESENDS[:-1], answered_at=[104.5], renewed_at=heartbeats) is None
 
 
+@pytest.mark.parametrize("heartbeats", [(), range(20, 300, 20)], ids=str)
+def test_for_another_database_the_first_resend_after_a_minute_decides(heartbeats):
+    assert lost_after(renewed_at=heartbeats, is_jobs_database=False) == 105
+    assert lost_after(RESENDS[:-1], answered_at=[104.5], renewed_at=heartbeats, is_jobs_database=False) is None
+
+
 def test_the_silence_is_measured_from_the_first_unanswered_packet():
     assert lost_after([]) is None
     assert lost_after([at + 100 for at in RESENDS]) == 177
@@ -112,6 +118,7 @@ def test_the_silence_is_measured_from_the_first_unanswered_packet():
 def over_tcp(transactional_db, monkeypatch):
     """Make the default alias connect as it does in a child, through a TCP proxy."""
     monkeypatch.setattr(silent_failures, "_lease", 120)
+    monkeypatch.setattr(silent_failures, "_jobs_database", "default")
     with Proxy.to_database() as proxy:
         address = psycopg.conninfo.conninfo_to_dict(proxy.url)
         options = {**connection.settings_dict["OPTIONS"], "host": address["host"]}
@@ -184,7 +191,7 @@ def test_tcp_sockets_get_keepalives_and_a_unix_socket_is_left_alone(monkeypatch,
 
     with socket.socket(family) as unconnected:
         pgconn = mock.Mock(info=[], socket=unconnected.fileno())
-        server_sql = silent_failures.watch(pgconn)
+        server_sql = silent_failures.watch(pgconn, "default")
         silent_failures.close_lost(renewed_at=0.0)
 
     assert [call.args[1] for call in set_keepalives.call_args_list] == idle

@@ -55,10 +55,11 @@ def test_a_leak_is_found_although_no_job_fails(start_worker):
     assert worker.log.count(FILES) == 1
 
 
-def test_a_task_that_only_needs_too_many_descriptors_fails_as_usual(start_worker):
+@pytest.mark.parametrize("name", ["need_too_many_descriptors", "keep_too_many_files_in_a_variable"])
+def test_a_task_that_only_needs_too_many_descriptors_fails_as_usual(start_worker, name):
     start_worker().wait_ready()
 
-    result = run(tasks.need_too_many_descriptors)
+    result = run(getattr(tasks, name))
 
     assert [error.exception_class for error in result.errors] == [OSError]
 

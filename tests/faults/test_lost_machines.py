@@ -258,6 +258,22 @@ def test_a_partition_fails_no_task(hosts, lease, seconds, options):
 
 
 @pytest.mark.extended
+@pytest.mark.parametrize("comes_back", [True, False])
+def test_another_database_may_be_out_of_reach_for_a_minute(hosts, comes_back):
+    start_worker(hosts, is_remote=True)
+    tasks = PausedTasks(hosts, ["idle"], ["plain"], "other")
+
+    hosts.cut_off("other")
+    tasks.resume()
+    if comes_back:
+        time.sleep(56)
+        hosts.heal()
+
+    tasks.wait_until_done()
+    assert (CLOSED in hosts.log) != comes_back
+
+
+@pytest.mark.extended
 def test_an_atomic_commit_that_the_server_stopped_waiting_for_costs_no_attempt(hosts):
     lock = pause_before_atomic_commit(hosts)
 

@@ -77,6 +77,16 @@ def test_a_worker_opens_no_session_that_would_hang_too(monkeypatch, worker_role)
     assert not is_refused(**SYNCHRONOUS)
 
 
+@pytest.mark.parametrize("privilege", ["SELECT ON pg_stat_activity", "EXECUTE ON FUNCTION pg_stat_get_activity"])
+def test_a_role_that_may_not_see_sessions_can_still_connect(worker_role, privilege):  # noqa: F811
+    run_sql(f"REVOKE {privilege} FROM PUBLIC")
+    try:
+        with absent_standby():
+            assert not is_refused(**SYNCHRONOUS, user=worker_role.name)
+    finally:
+        run_sql(f"GRANT {privilege} TO PUBLIC")
+
+
 @pytest.mark.parametrize(
     ("name", "changes"), [("shop", {}), ("pgqueue task abc", {}), ("pgqueue child 1 abc", {"dbname": "postgres"})]
 )

@@ -1,4 +1,4 @@
-"""The dates and durations of pandas, NumPy, pendulum and arrow arrive intact, or are refused."""
+"""The dates and durations of pandas, NumPy, pendulum and arrow arrive intact, are refused, or cause a warning."""
 
 import json
 
@@ -27,9 +27,9 @@ ARRIVES_AS = {
     "pendulum.date(2030, 1, 1) - pendulum.date(2031, 3, 15)": "datetime.timedelta(days=-438)",
     "arrow.get('2030-05-17', tzinfo='Europe/Berlin').datetime": f"datetime.datetime(2030, 5, 17, 0, 0, {BERLIN})",
     "pd.NaT": "ValueError",
-    "pd.Timestamp('2030-05-17 09:30:00.123456789')": "ValueError",
+    "pd.Timestamp('2030-05-17 09:30:00.123456789')": "RuntimeWarning",
     "pd.Timestamp(np.datetime64('12030-01-01', 's'))": "ValueError",
-    "pd.Timedelta('1500ns')": "ValueError",
+    "pd.Timedelta('1500ns')": "RuntimeWarning",
     "pd.Timedelta(np.timedelta64(10**15, 's'))": "ValueError",
     "pendulum.time(1).diff(pendulum.time(0))": "ValueError",
     "np.float64('nan')": "ValueError",
@@ -38,10 +38,11 @@ ARRIVES_AS = {
 }
 DELAYS = {"pd.Timedelta('5min')": "300.0", "np.int64(5)": "5.0", "np.timedelta64(5, 'ns')": "ValueError"}
 SCRIPT = """
-import json, sys
+import json, sys, warnings
 import arrow, numpy as np, pandas as pd, pendulum
 from django.conf import settings
 settings.configure()
+warnings.simplefilter("error", RuntimeWarning)
 from django_pgqueue.core import parsing, serialization
 
 def as_result(value):
@@ -51,7 +52,7 @@ def as_result(value):
 def attempt(function, source):
     try:
         return repr(function(eval(source)))
-    except (TypeError, ValueError) as error:
+    except (TypeError, ValueError, RuntimeWarning) as error:
         return type(error).__name__
 
 values, delays = json.load(sys.stdin)

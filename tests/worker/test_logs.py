@@ -299,7 +299,7 @@ def test_debug_does_not_print_the_frameworks_records_for_each_job(start_worker):
         (logging.BASIC_FORMAT, logging.NOTSET, "default"),
         ("own %(message)s", logging.NOTSET, "own"),
         ("own %(message)s", logging.ERROR, "default"),
-        ("own %(tenant)s", logging.NOTSET, "own"),
+        ("own %(tenant)s %(message)s", logging.NOTSET, "own"),
     ],
 )
 def test_a_record_is_written_once_although_the_root_logger_has_got_a_handler(capsys, format, level, expected):
@@ -311,5 +311,8 @@ def test_a_record_is_written_once_although_the_root_logger_has_got_a_handler(cap
 
     with patch.object(logger, "handlers", [default]), patch.object(logging.root, "handlers", [later]):
         logger.warning("text", extra={"tenant": "acme"})
+        assert [line.split()[0] for line in capsys.readouterr().err.splitlines()] == [expected]
 
-    assert [line.split()[0] for line in capsys.readouterr().err.splitlines()] == [expected]
+        logger.removeHandler(default)
+        logger.error("text", extra={"tenant": "acme"})
+        assert capsys.readouterr().err.count("text") == 1

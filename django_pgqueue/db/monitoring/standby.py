@@ -11,8 +11,11 @@ from .locks import TASK_SESSION
 HANGING_SECONDS = 10.0  # A worker gives up on a statement soon after this.
 
 # If an operator has since turned off synchronous_commit, earlier commits keep waiting but new ones succeed.
+# A role that may not see the sessions can't tell whether commits wait.
 NAMES_SQL = """
 SELECT CASE WHEN current_setting('synchronous_commit') IN ('local', 'off') THEN ''
+            WHEN NOT has_table_privilege(session_user, 'pg_stat_activity', 'SELECT') THEN ''
+            WHEN NOT has_function_privilege(session_user, 'pg_stat_get_activity(int)', 'EXECUTE') THEN ''
             ELSE current_setting('synchronous_standby_names') END
 """
 

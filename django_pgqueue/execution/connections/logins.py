@@ -70,7 +70,7 @@ def log_in(driver: ModuleType, request: SessionRequest, reuse: Reuse) -> Any:
 
 def _attach_session(connection: Any, request: SessionRequest, reuse: Reuse, opened_at: float) -> str:
     """Give a new *connection* the session that suits it, if any. Return why it will be closed after its job, or ""."""
-    keepalives_sql = silent_failures.watch(connection.pgconn)
+    keepalives_sql = silent_failures.watch(connection.pgconn, request.alias)
     session_class = _session_class(connection, Address.of(request.parameters), keepalives_sql)
     if request.has_own_pool:
         return "its backend has a pool of its own, which resets no sessions." if reuse is not Reuse.NEVER else ""

@@ -5,8 +5,9 @@ Keepalives cover a connection only while all its data is acknowledged. If a task
 kernel resends it for 15 minutes. So the child's watchdog asks the kernel whether each server still acknowledges
 packets. One that is slow, or that has stopped reading, does.
 
-The kernel doubles the pause before each resend, so a connection can stay silent for long after an outage. Once the
-worker's heartbeat gets through again, the connection therefore gets one more try.
+The kernel doubles the pause before each resend, so a connection can stay silent for long after an outage. It therefore
+gets one more try once the outage should be over. For the jobs database, that is when the worker's heartbeat gets
+through again. For any other, it is after the longest outage that a connection must survive.
 """
 
 import logging
@@ -32,7 +33,7 @@ class _Silence:
 
     since: float
     count_at_last_check: int = 0
-    count_at_heartbeat: int | None = None
+    count_after_outage: int | None = None
 
 
 @dataclass(slots=True)
@@ -40,6 +41,7 @@ class _Watch:
     """Decides when a connection has been silent for too long."""
 
     give_up_seconds: int
+    is_jobs_database: bool
     silence: _Silence | None = None
 
     def is_lost(self, state: system.TcpState, now: float, renewed_at: float) -> bool:
@@ -49,22 +51,25 @@ class _Watch:
         if self.silence is None or now - state.seconds_since_answer > self.silence.since:
             self.silence = _Silence(now)
         silence = self.silence
-        if silence.count_at_heartbeat is None and renewed_at > silence.since:
-            silence.count_at_heartbeat = state.unanswered
+        longest_outage = self.give_up_seconds / keepalives.GIVE_UP_FACTOR
+        should_be_over = renewed_at > silence.since if self.is_jobs_database else now - silence.since > longest_outage
+        if silence.count_after_outage is None and should_be_over:
+            silence.count_after_outage = state.unanswered
         # The last check's count, because the answer to a newer packet may be on its way.
-        has_had_try = silence.count_at_heartbeat is None or silence.count_at_last_check > silence.count_at_heartbeat
+        has_had_try = silence.count_after_outage is None or silence.count_at_last_check > silence.count_after_outage
         silence.count_at_last_check = state.unanswered
         return has_had_try and now - silence.since > self.give_up_seconds
 
 
 _lease: float | None = None  # Only a worker's child sets it.
+_jobs_database = ""
 _watches: WeakKeyDictionary[PGconn, _Watch] = WeakKeyDictionary()
 
 
-def install(lease: float) -> None:
+def install(lease: float, jobs_database: str) -> None:
     """Apply the timeouts for leases of *lease* seconds to the connections that this process opens from now on."""
-    global _lease
-    _lease = lease
+    global _lease, _jobs_database
+    _lease, _jobs_database = lease, jobs_database
 
 
 def with_connect_timeout(parameters: dict[str, Any]) -> dict[str, Any]:
@@ -74,7 +79,7 @@ def with_connect_timeout(parameters: dict[str, Any]) -> dict[str, Any]:
     return {"connect_timeout": keepalives.connect_seconds(_lease), **parameters}
 
 
-def watch(pgconn: PGconn) -> str:
+def watch(pgconn: PGconn, alias: str) -> str:
     """Apply the client's timeouts to the new *pgconn*. Return the SQL expression that applies the server's, or ""."""
     if _lease is None:
         return ""
@@ -82,7 +87,7 @@ def watch(pgconn: PGconn) -> str:
     options = {each.keyword.decode(): each.val.decode(errors="replace") for each in pgconn.info if each.val}
     if (timeouts := keepalives.for_task(_lease, options)) is None:
         return ""
-    _watches[pgconn] = _Watch(timeouts.give_up_seconds)
+    _watches[pgconn] = _Watch(timeouts.give_up_seconds, alias == _jobs_database)
     with system.duplicate_socket(pgconn.socket) as copy:
         if copy.family not in (socket.AF_INET, socket.AF_INET6):
             return ""

@@ -97,7 +97,7 @@ def _serve(commands: TextIO, handover: Handover | None) -> NoReturn:
     log_advice(config)
     discard_connections()
     name_task_sessions(start.owner)
-    silent_failures.install(config.lease)
+    silent_failures.install(config.lease, config.database)
     stack_file = None if stacks is None else StackFile(stacks)
     enable_dumps = (lambda: None) if stack_file is None else stack_file.enable_dumps
     enable_dumps()

@@ -27,7 +27,7 @@ LAST_STATEMENT_SECONDS = 1.0  # A dead child's last statement may be recording a
 def end_after_death(session: MaintenanceSession, owner: str, application_name: str) -> bool:
     """End the sessions of this worker's dead child *owner*. Return whether that is complete."""
     names = [task_session(owner), application_name]
-    return not _end(session, names, LAST_STATEMENT_SECONDS, in_any_database=True).spared
+    return not _end(session, names, LAST_STATEMENT_SECONDS, is_dead=True).spared
 
 
 def end_after_expiry(session: MaintenanceSession, recovered: Sequence[Running], expired_seconds: float) -> None:
@@ -35,21 +35,21 @@ def end_after_expiry(session: MaintenanceSession, recovered: Sequence[Running], 
     End the task sessions of the children that held the *recovered* jobs, whose leases expired *expired_seconds* ago.
 
     Such a child may be alive. It is left alone while it has any running job, and so is a session that it has used since
-    the expiry, perhaps for a new job. Other databases are left alone because this one may be a copy, whose rows name
-    the live children of the original.
+    the expiry, perhaps for a new job. So is one without locks, which a callback of a finished job may still need. Other
+    databases are left alone because this one may be a copy, whose rows name the live children of the original.
     """
     with session.single() as connection:
         names = {task_session(job.claimed_by) for job in recovered} - child_sessions.names_with_running_jobs(connection)
     if names:
-        _end(session, names, expired_seconds, in_any_database=False)
+        _end(session, names, expired_seconds, is_dead=False)
 
 
-def _end(session: MaintenanceSession, names: Collection[str], unused_seconds: float, *, in_any_database: bool) -> Ended:
+def _end(session: MaintenanceSession, names: Collection[str], unused_seconds: float, *, is_dead: bool) -> Ended:
     if not session.connection.is_direct:  # A pooler may have given those sessions to other clients.
         return Ended()
     try:
         with session.transaction() as connection:
-            result = child_sessions.end(connection, names, unused_seconds, in_any_database=in_any_database)
+            result = child_sessions.end(connection, names, unused_seconds, is_dead=is_dead)
     except psycopg.errors.InsufficientPrivilege:
         logger.warning(
             "The sessions of a dead child may still hold locks. To let workers end them, grant this role EXECUTE on "

@@ -8,12 +8,13 @@ ends, so its error is its own.
 import errno
 import logging
 import os
+import socket
 import threading
 from functools import cache
 
 import psycopg
 
-from django_pgqueue.core.errors import exception_chain, format_message, group_members
+from django_pgqueue.core.errors import clear_frames, exception_chain, format_message, group_members
 from django_pgqueue.worker import system
 
 logger = logging.getLogger("django_pgqueue")
@@ -25,12 +26,14 @@ NO_THREADS = "No more threads can be started: a task may be leaking them, or the
 
 
 def shortage(error: BaseException | None = None) -> str:
-    """Return what the process has run out of, or "". An attempt's *error* may call for a more thorough test."""
-    causes = [] if error is None else [each for link in exception_chain(error) for each in group_members(link)]
-    # libpq and name lookups don't say that they lack a descriptor.
-    is_suspicious = any(isinstance(each, OSError | psycopg.OperationalError) for each in causes)
-    if (is_suspicious or error is None) and _lacks_descriptors(pipes=SPARE_DESCRIPTORS // 2 if is_suspicious else 1):
-        return NO_DESCRIPTORS
+    """Return what the process has run out of, or "". With an attempt's *error*, only what may have caused that."""
+    if error is None:
+        return NO_DESCRIPTORS if _lacks_descriptors(pipes=1) else ""
+    causes = [each for link in exception_chain(error) for each in group_members(link)]
+    if any(map(_may_be_about_descriptors, causes)) and _lacks_descriptors():
+        clear_frames(error)  # The traceback keeps the task's own files open.
+        if _lacks_descriptors():
+            return NO_DESCRIPTORS
     return NO_THREADS if any(map(_is_about_threads, causes)) and _lacks_threads() else ""
 
 
@@ -40,7 +43,16 @@ def report(cause: str) -> None:
     logger.error("This process needs to be replaced. %s", cause)
 
 
-def _lacks_descriptors(pipes: int) -> bool:
+def _may_be_about_descriptors(error: BaseException) -> bool:
+    """libpq and name lookups don't say that they lack a descriptor, and asyncio says so only in its message."""
+    if type(error) is psycopg.OperationalError or isinstance(error, socket.gaierror):
+        return True
+    return isinstance(error, OSError) and (
+        error.errno == errno.EBUSY or os.strerror(errno.EMFILE) in format_message(error)
+    )
+
+
+def _lacks_descriptors(pipes: int = SPARE_DESCRIPTORS // 2) -> bool:
     """The system hands out the lowest free numbers, so one pipe is enough unless a few low ones happen to be free."""
     descriptors: list[int] = []
     try:

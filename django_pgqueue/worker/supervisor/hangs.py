@@ -126,7 +126,8 @@ class ChildMonitor:
             self._check_at = now + CHECK_INTERVAL_SECONDS
             child = self._child
             overdue = child.overdue()
-            runs_one_job = bool(overdue) and _count_running(child) == 1
+            # A job that has finished counts too, because it would run again if its outcome isn't written.
+            runs_one_job = bool(overdue) and sum(each.started or each.finished for each in child.held()) == 1
             hang = self._detector.check(
                 child.vitals(), overdue, is_stopped=child.is_stopped(), runs_one_job=runs_one_job
             )
@@ -140,7 +141,8 @@ class ChildMonitor:
 
     def _terminate(self, hang: Hang) -> None:
         child = self._child
-        advice = ISOLATION_ADVICE if _count_running(child) > 1 else ""
+        has_other_jobs = sum(each.started for each in child.held()) > 1
+        advice = ISOLATION_ADVICE if has_other_jobs else ""
         if hang.is_responsive:
             logger.error(
                 "Replacing child %s: %s. It stops claiming, and its other jobs have %g s to finish.%s",
@@ -160,10 +162,6 @@ class ChildMonitor:
         if self._has_dumped and (stacks := self._child.stack_file.dumped()):
             self._has_dumped = False
             _log_stacks(self._child.pid, "\n".join(stacks).rstrip())
-
-
-def _count_running(child: ChildProcess) -> int:
-    return sum(each.started for each in child.held())
 
 
 def _log_stacks(pid: int, stacks: str) -> None:

@@ -39,6 +39,12 @@ def need_too_many_descriptors():
         socket.socket().close()
 
 
+@task(max_attempts=1)
+def keep_too_many_files_in_a_variable():
+    files = [os.fdopen(descriptor) for descriptor in _use_all_descriptors()]
+    files.append(socket.socket())
+
+
 @task
 def leak_threads():
     """No stack of this size can be allocated, which is what happens when the others have used up the memory."""

@@ -125,6 +125,32 @@ def test_a_child_keeps_its_sessions_until_its_last_job_is_recovered(session, ope
     assert not is_open(task)
 
 
+@pytest.mark.parametrize("schema", ["original", '"100% Original"'])
+def test_a_copy_in_another_schema_ends_no_sessions_of_the_original(session, open_session, schema):
+    job_id = claim()
+    task = open_session()
+    run_sql(f"CREATE SCHEMA {schema} CREATE TABLE django_pgqueue_job (LIKE public.django_pgqueue_job)")
+    try:
+        run_sql(f"INSERT INTO {schema}.django_pgqueue_job SELECT * FROM django_pgqueue_job")
+        recover_expired(session)
+    finally:
+        run_sql(f"DROP SCHEMA {schema} CASCADE")
+
+    assert row(job_id, "status") == ("pending",)
+    assert is_open(task)
+
+
+@pytest.mark.parametrize(("recover", "stays"), [(recover_expired, True), (recover_dead, False)])
+def test_a_child_that_may_be_alive_keeps_its_sessions_without_locks(session, open_session, recover, stays):
+    claim()
+    idle, with_lock = open_session(autocommit=True), open_session(autocommit=True)
+    with_lock.execute("SELECT pg_advisory_lock(8)")
+
+    recover(session)
+
+    assert (is_open(idle), is_open(with_lock)) == (stays, False)
+
+
 def test_a_session_that_was_used_after_the_expiry_stays(session, open_session):
     job_id = claim()
     [job] = Job.objects.filter(pk=job_id)

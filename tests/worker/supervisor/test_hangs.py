@@ -129,11 +129,12 @@ def test_a_childs_only_job_keeps_its_grace_period_unless_it_holds_the_gil(child,
 
 
 @pytest.mark.parametrize(
-    ("started", "grace", "expected"), [([True, False], 300, 10), ([True, True], 300, 300), ([True], 3, 3)]
+    ("other_job", "grace", "expected"),
+    [("prefetched", 300, 10), ("prefetched", 3, 3), ("running", 300, 300), ("finished", 300, 300)],
 )
-def test_a_child_that_holds_the_gil_gets_its_grace_period_only_for_other_running_jobs(clock, started, grace, expected):
-    process = FakeChild()
-    process.holds = [ClaimState(Claim(job_id, 1), started=each) for job_id, each in enumerate(started)]
+def test_a_child_that_holds_the_gil_gets_its_grace_period_only_for_other_jobs(clock, other_job, grace, expected):
+    process = FakeChild(claims=[Claim(0, 1)])
+    process.holds.append(ClaimState(Claim(1, 1), started=other_job == "running", finished=other_job == "finished"))
     process.stack_file = Mock(dumped=list)
     process.dump_stacks = Mock()
     process.set_vitals(loop_alive_at=clock.now, interpreter_alive_at=clock.now)
