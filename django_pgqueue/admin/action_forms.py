@@ -16,7 +16,7 @@ from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
 from django_pgqueue.core.masking import unmask
-from django_pgqueue.core.parsing import parse_delay, parse_json
+from django_pgqueue.core.parsing import MIN_UNIX_TIME, parse_delay, parse_json
 from django_pgqueue.core.times import likely_mistake, parse_when
 from django_pgqueue.exceptions import JobBusy
 from django_pgqueue.models import Job
@@ -63,7 +63,7 @@ class RequeueForm(ActionForm):
     def clean_spread(self) -> float | None:
         text = self.cleaned_data["spread"]
         try:
-            return parse_delay(text, gettext("The period")) if text else None
+            return parse_delay(text, gettext("The period"), maximum=MIN_UNIX_TIME) if text else None
         except ValueError as error:
             raise forms.ValidationError(str(error)) from None
 

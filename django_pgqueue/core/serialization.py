@@ -461,6 +461,8 @@ def _advice_for(value: Any) -> str:
         return "Instead of a queryset, pass a list of pks."
     if isinstance(value, typed_values.TYPES):
         return "Use a string. Only the arguments and results of django_pgqueue's @task keep this type."
+    if type(value).__module__ == "numpy":  # NumPy calls its Boolean type "bool".
+        return "Convert NumPy's values with tolist()."
     return "Use a primary key or a string instead."
 
 

@@ -23,5 +23,5 @@ def run(handover: Handover | None = None) -> NoReturn:
 
 if __name__ == "__main__":
     if len(sys.argv) == 1:  # Projects read sys.argv[1], which every management command has.
-        sys.argv.append("--child")
+        sys.argv.append("--pgqueue-child")
     run()

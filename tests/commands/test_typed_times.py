@@ -11,7 +11,7 @@ from django_pgqueue.core.times import parse_when
 from django_pgqueue.models import Job, Pause, TaskPause
 from django_pgqueue.overrides import override_limit
 from django_pgqueue.testing import run_jobs
-from tests.support.admin_pages import run_action
+from tests.support.admin_pages import make_job, run_action
 from tests.support.app.buggy_tasks import wait_until_reset
 from tests.support.app.tasks import add
 
@@ -70,6 +70,15 @@ def test_the_admin_refuses_a_unix_time(admin):
 @pytest.mark.parametrize("value", [timedelta(days=20_000), "20000d"])
 def test_decades_can_still_be_spelled_out(value):
     assert parse_when(value) == 20_000 * 86_400
+
+
+def test_decades_that_are_spelled_out_are_not_taken_for_a_unix_time_later(pgqueue, admin):
+    job = make_job("failed")
+
+    assert "0 done job(s) deleted" in pgqueue("prune", "--older-than", "20000d")
+    with pytest.raises(CommandError, match="1000000000 seconds"):
+        pgqueue("requeue", "--all", "--spread", "20000d", code=None)
+    assert "1000000000 seconds" in run_action(admin, "requeue", job, spread="20000d", confirmed="yes").text
 
 
 @pytest.mark.parametrize("how", ["Snooze", "Retry", "backoff"])

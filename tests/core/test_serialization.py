@@ -393,6 +393,11 @@ def test_nanoseconds_are_discarded_with_a_warning(value, stored):
     assert json.loads(text) == stored
 
 
+def test_a_numpy_value_is_refused_with_its_remedy():
+    with pytest.raises(TypeError, match=r"type bool, .* NumPy's values with tolist"):
+        encode_return_value(type("bool", (), {"__module__": "numpy"})(), typed=True)
+
+
 def test_a_subclass_that_arrives_intact_is_accepted():
     values = [Absolute(1), type("Frozen", (datetime.datetime,), {})(2030, 5, 17), Decimal("NaN")]
 

@@ -1,5 +1,6 @@
 """``pgqueue prune``: delete finished jobs."""
 
+from datetime import timedelta
 from typing import Any
 
 from django.core.management.base import CommandError
@@ -27,12 +28,12 @@ def add_subcommands(subparsers: Any) -> None:
     )
 
 
-def _parse_age(text: str, name: str) -> float:
+def _parse_age(text: str, name: str) -> timedelta:
     seconds = parse_duration(text, name)
     if seconds and not any(character.isalpha() or character == ":" for character in text):
         # Somebody who means 30 days would lose all jobs older than 30 seconds.
         raise ValueError(f"{name} needs a unit, such as {text.strip()}d or {text.strip()}s.")
-    return seconds
+    return timedelta(seconds=seconds)
 
 
 def prune(command: Invocation) -> None:
