@@ -6,7 +6,7 @@ The action validates the result, so a form checks only what it must parse.
 
 import json
 from collections.abc import Iterable, Iterator
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Any
 
 from django import forms
@@ -16,7 +16,7 @@ from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
 from django_pgqueue.core.masking import unmask
-from django_pgqueue.core.parsing import MIN_UNIX_TIME, parse_delay, parse_json
+from django_pgqueue.core.parsing import parse_json, parse_period
 from django_pgqueue.core.times import likely_mistake, parse_when
 from django_pgqueue.exceptions import JobBusy
 from django_pgqueue.models import Job
@@ -60,10 +60,10 @@ class RequeueForm(ActionForm):
     # Until it is offered, the field is hidden. It still applies to jobs that are cancelled while the page is open.
     keep_time = forms.BooleanField(required=False, initial=True, widget=forms.HiddenInput)
 
-    def clean_spread(self) -> float | None:
+    def clean_spread(self) -> timedelta | None:
         text = self.cleaned_data["spread"]
         try:
-            return parse_delay(text, gettext("The period"), maximum=MIN_UNIX_TIME) if text else None
+            return parse_period(text, gettext("The period")) if text else None
         except ValueError as error:
             raise forms.ValidationError(str(error)) from None
 
@@ -101,11 +101,12 @@ class RescheduleForm(ActionForm):
             "use 0."
         ) % {"zone": timezone.get_current_timezone_name()}
 
-    def clean_when(self) -> datetime | float:
+    def clean_when(self) -> datetime | timedelta:
         try:
             if mistake := likely_mistake(self.cleaned_data["when"]):
                 raise forms.ValidationError(mistake)
-            return parse_when(self.cleaned_data["when"])
+            when = parse_when(self.cleaned_data["when"])
+            return when if isinstance(when, datetime) else timedelta(seconds=when)
         except ValueError as error:
             raise forms.ValidationError(str(error)) from None
 

@@ -72,6 +72,11 @@ def parse_delay(value: object, name: str = "The delay", *, minimum: float = 0, m
     return parse_duration(value, name, minimum=minimum, maximum=maximum)
 
 
+def parse_period(value: object, name: str) -> timedelta:
+    """Like `parse_delay`, for a value that is parsed again later. As seconds, decades would look like a Unix time."""
+    return timedelta(seconds=parse_delay(value, name))
+
+
 def is_unix_time(value: object) -> bool:
     """Return whether *value* is a plain number of seconds or milliseconds from 1970 to a year from 2001 to 2065."""
     with suppress(TypeError, ValueError, OverflowError):

@@ -76,9 +76,13 @@ def test_decades_that_are_spelled_out_are_not_taken_for_a_unix_time_later(pgqueu
     job = make_job("failed")
 
     assert "0 done job(s) deleted" in pgqueue("prune", "--older-than", "20000d")
-    with pytest.raises(CommandError, match="1000000000 seconds"):
-        pgqueue("requeue", "--all", "--spread", "20000d", code=None)
-    assert "1000000000 seconds" in run_action(admin, "requeue", job, spread="20000d", confirmed="yes").text
+    pgqueue("limit", "limit:a", "--max-running", "1", "--for", "20000d")
+    pgqueue("requeue", "--all", "--spread", "20000d")
+    run_action(admin, "requeue", make_job("failed"), spread="20000d", confirmed="yes")
+    run_action(admin, "reschedule", job, when="20000d", confirmed="yes")
+
+    assert not Job.objects.filter(status="failed").exists()
+    assert Job.objects.get(pk=job.pk).available_at > timezone.now() + timedelta(days=19_999)
 
 
 @pytest.mark.parametrize("how", ["Snooze", "Retry", "backoff"])

@@ -497,9 +497,7 @@ def test_expired_leases_are_read_off_the_index_of_running_jobs(table, lookback):
 
 
 def test_the_owners_of_jobs_are_read_off_the_index_of_running_jobs(table):
-    check(
-        table, child_sessions.OWNERS_SQL.format(table="django_pgqueue_job"), {}, job=[RUNNING], buffers=5_000, sort=True
-    )
+    check(table, child_sessions.OWNERS_SQL, {}, job=[RUNNING], buffers=5_000, sort=True)
 
 
 def test_the_jobs_of_an_owner_are_read_off_the_index_of_running_jobs(table):

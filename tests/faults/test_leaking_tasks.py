@@ -2,7 +2,7 @@
 
 import pytest
 
-from django_pgqueue.models import JobAttempt
+from django_pgqueue.models import Job, JobAttempt
 from tests.support.app import leaking_tasks as tasks
 from tests.support.app import long_tasks
 from tests.support.app.models import Mark
@@ -62,6 +62,15 @@ def test_a_task_that_only_needs_too_many_descriptors_fails_as_usual(start_worker
     result = run(getattr(tasks, name))
 
     assert [error.exception_class for error in result.errors] == [OSError]
+
+
+def test_a_task_that_uses_up_every_new_child_soon_fails_with_its_own_error(start_worker):
+    start_worker(BACKOFF="0")
+
+    result = run(tasks.leak_descriptors_and_fail)
+
+    assert result.errors[-1].exception_class is OSError
+    assert Job.objects.get().claim_version == 7  # three refunds
 
 
 def test_async_jobs_and_their_timeouts_work_after_nest_asyncio(start_worker):

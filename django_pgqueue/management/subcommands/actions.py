@@ -13,7 +13,7 @@ from django_pgqueue import registry
 from django_pgqueue.core import edit_warnings
 from django_pgqueue.core.annotations import expects_date, expects_text
 from django_pgqueue.core.formatting import to_local_time
-from django_pgqueue.core.parsing import MIN_UNIX_TIME, parse_delay, parse_integer, parse_json
+from django_pgqueue.core.parsing import parse_integer, parse_json, parse_period
 from django_pgqueue.core.states import WAITING, Status
 from django_pgqueue.core.times import likely_mistake
 from django_pgqueue.core.typed_values import check_clock_time
@@ -115,7 +115,7 @@ def _add_requeue_options(parser: CommandParser) -> None:
     )
     parser.add_argument(
         "--spread",
-        type=parsed_by(parse_delay, maximum=MIN_UNIX_TIME),
+        type=parsed_by(parse_period),
         metavar="TIME",
         help="make the jobs due evenly over this period",
     )

@@ -1,5 +1,6 @@
 """``pgqueue limit``: override the limits of one concurrency group, or list the overrides."""
 
+from datetime import timedelta
 from typing import Any
 
 from django.core.management.base import CommandError
@@ -61,7 +62,7 @@ def _override(command: Invocation) -> LimitChange:
         options["group"],
         max_running=options["max_running"],
         rate=options["rate"],
-        duration=options["seconds"],
+        duration=options["seconds"] and timedelta(seconds=options["seconds"]),
         note=options["note"] or "",
         by=command.operator,
         using=command.backend.database,

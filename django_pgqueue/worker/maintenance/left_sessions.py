@@ -56,6 +56,12 @@ def _end(session: MaintenanceSession, names: Collection[str], unused_seconds: fl
             "pg_terminate_backend()."
         )
         return Ended()
+    except psycopg.Error as error:  # Another schema's table may be locked, for example.
+        if error.sqlstate is None:
+            raise
+        text = "The sessions of a dead child may still hold locks, because checking them failed: %s"
+        logger.warning(text, error.diag.message_primary)
+        return Ended()
     if result.ended:
         logger.info("Ended %d session(s) that a dead or unresponsive child had left open.", result.ended)
     return result

@@ -6,6 +6,7 @@ ends, so its error is its own.
 """
 
 import errno
+import gc
 import logging
 import os
 import socket
@@ -20,6 +21,7 @@ from django_pgqueue.worker import system
 logger = logging.getLogger("django_pgqueue")
 
 SPARE_DESCRIPTORS = 16  # Enough for an ordinary job, so that a slow leak is found before it fails one.
+MAX_RELEASES = 3  # A job that meets a shortage in one new child after another is its cause, and gets no more refunds.
 
 NO_DESCRIPTORS = "Too many open files: a task may be leaking files or sockets, or 'ulimit -n' is too low."
 NO_THREADS = "No more threads can be started: a task may be leaking them, or the system's limit is too low."
@@ -31,7 +33,8 @@ def shortage(error: BaseException | None = None) -> str:
         return NO_DESCRIPTORS if _lacks_descriptors(pipes=1) else ""
     causes = [each for link in exception_chain(error) for each in group_members(link)]
     if any(map(_may_be_about_descriptors, causes)) and _lacks_descriptors():
-        clear_frames(error)  # The traceback keeps the task's own files open.
+        clear_frames(error)  # The traceback keeps the task's own files open. Error trackers then get no variables.
+        gc.collect()
         if _lacks_descriptors():
             return NO_DESCRIPTORS
     return NO_THREADS if any(map(_is_about_threads, causes)) and _lacks_threads() else ""
@@ -44,12 +47,13 @@ def report(cause: str) -> None:
 
 
 def _may_be_about_descriptors(error: BaseException) -> bool:
-    """libpq and name lookups don't say that they lack a descriptor, and asyncio says so only in its message."""
-    if type(error) is psycopg.OperationalError or isinstance(error, socket.gaierror):
+    """libpq, name lookups and ``tempfile`` don't say that they lack a descriptor. asyncio says so without an errno."""
+    if type(error) is psycopg.OperationalError or isinstance(error, socket.gaierror | socket.herror):
         return True
-    return isinstance(error, OSError) and (
-        error.errno == errno.EBUSY or os.strerror(errno.EMFILE) in format_message(error)
-    )
+    if not isinstance(error, OSError):
+        return False
+    texts = os.strerror(errno.EMFILE), "No usable temporary directory"
+    return error.errno == errno.EBUSY or any(text in format_message(error) for text in texts)
 
 
 def _lacks_descriptors(pipes: int = SPARE_DESCRIPTORS // 2) -> bool:

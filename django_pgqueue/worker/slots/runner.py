@@ -121,6 +121,8 @@ class AttemptRunner:
 
     def _refund_if_blameless(self, job: InFlightJob, attempted: FinishedAttempt) -> FinishedAttempt:
         shortage = self.check_resources(attempted.error)
+        if job.row.releases >= exhaustion.MAX_RELEASES:
+            shortage = ""
         return refund_if_database_fault(job, attempted, self.options.database, self.options.backoff, shortage)
 
     def check_resources(self, error: BaseException | None = None) -> str:

@@ -42,7 +42,14 @@ def need_too_many_descriptors():
 @task(max_attempts=1)
 def keep_too_many_files_in_a_variable():
     files = [os.fdopen(descriptor) for descriptor in _use_all_descriptors()]
-    files.append(socket.socket())
+    files.append(files)  # a reference cycle
+    socket.socket()
+
+
+@task(max_attempts=1)
+def leak_descriptors_and_fail():
+    _use_all_descriptors()
+    socket.socket()
 
 
 @task

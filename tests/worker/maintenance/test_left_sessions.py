@@ -2,7 +2,7 @@
 
 import signal
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, closing, contextmanager
 
 import psycopg
 import pytest
@@ -125,19 +125,52 @@ def test_a_child_keeps_its_sessions_until_its_last_job_is_recovered(session, ope
     assert not is_open(task)
 
 
-@pytest.mark.parametrize("schema", ["original", '"100% Original"'])
-def test_a_copy_in_another_schema_ends_no_sessions_of_the_original(session, open_session, schema):
-    job_id = claim()
-    task = open_session()
+@contextmanager
+def jobs_copied_to(schema):
     run_sql(f"CREATE SCHEMA {schema} CREATE TABLE django_pgqueue_job (LIKE public.django_pgqueue_job)")
     try:
         run_sql(f"INSERT INTO {schema}.django_pgqueue_job SELECT * FROM django_pgqueue_job")
-        recover_expired(session)
+        yield
     finally:
         run_sql(f"DROP SCHEMA {schema} CASCADE")
 
+
+@pytest.mark.parametrize("schema", ["original", '"100% Original"'])
+def test_a_copy_in_another_schema_spares_the_original(open_session, worker_role, server_is_old, schema):  # noqa: F811
+    job_id = claim(is_expired=False)
+    task = open_session()
+
+    with jobs_copied_to(schema), database_alias("assumed", assume_role=worker_role.name):
+        expire_lease(job_id)
+        with closing(MaintenanceSession(worker_config(database="assumed"))) as session:
+            recover_expired(session)
+
     assert row(job_id, "status") == ("pending",)
     assert is_open(task)
+
+
+def test_a_backup_or_a_temporary_copy_of_the_table_protects_no_session(session, open_session):
+    claim()
+    task = open_session()
+    open_session("report", autocommit=True).execute("CREATE TEMP TABLE django_pgqueue_job (id int)")
+
+    with jobs_copied_to("backup"):
+        recover_expired(session)
+
+    assert not is_open(task)
+
+
+def test_if_another_schemas_table_fails_the_jobs_are_recovered_and_the_log_says_why(session, open_session, caplog):
+    job_id = claim()
+    task = open_session()
+
+    with jobs_copied_to("other"):
+        run_sql("ALTER TABLE other.django_pgqueue_job DROP lease_until")
+        recover_expired(session)
+
+    assert row(job_id, "status") == ("pending",)
+    assert is_open(task)
+    assert "may still hold locks, because checking them failed" in caplog.text
 
 
 @pytest.mark.parametrize(("recover", "stays"), [(recover_expired, True), (recover_dead, False)])

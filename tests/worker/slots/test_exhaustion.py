@@ -18,6 +18,8 @@ ABOUT_DESCRIPTORS = [
     OSError(f"Multiple exceptions: {NO_FILE}"),
     OSError(errno.EBUSY, "from a name lookup"),
     socket.gaierror(),
+    socket.herror(),
+    FileNotFoundError(errno.ENOENT, "No usable temporary directory found in []"),
     psycopg.OperationalError(),
 ]
 ABOUT_THREADS = [BlockingIOError(), RuntimeError("can't start new thread")]
