@@ -16,40 +16,39 @@ from django_pgqueue import task
 from .models import Mark
 
 
-def _use_all_descriptors():
-    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (200, hard))
-    descriptors = []
-    with suppress(OSError):
-        while True:
-            descriptors.append(os.open(os.devnull, os.O_RDONLY))
-    return descriptors
+def _limit_descriptors(count):
+    resource.setrlimit(resource.RLIMIT_NOFILE, (count, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))
+
+
+def _open_until_it_fails(keep):
+    _limit_descriptors(200)
+    while True:
+        keep(os.open(os.devnull, os.O_RDONLY))
 
 
 @task
 def leak_descriptors():
-    _use_all_descriptors()
+    with suppress(OSError):
+        _open_until_it_fails(int)
+    _limit_descriptors(16)  # A real leak would go on, and also take the few that the child's startup still closes.
+
+
+@task(max_attempts=1)
+def leak_descriptors_and_fail():
+    _open_until_it_fails(int)
 
 
 @task(max_attempts=1)
 def need_too_many_descriptors():
     with ExitStack() as opened:
-        for descriptor in _use_all_descriptors():
-            opened.callback(os.close, descriptor)
-        socket.socket().close()
+        _open_until_it_fails(lambda descriptor: opened.callback(os.close, descriptor))
 
 
 @task(max_attempts=1)
 def keep_too_many_files_in_a_variable():
-    files = [os.fdopen(descriptor) for descriptor in _use_all_descriptors()]
+    files = []
     files.append(files)  # a reference cycle
-    socket.socket()
-
-
-@task(max_attempts=1)
-def leak_descriptors_and_fail():
-    _use_all_descriptors()
-    socket.socket()
+    _open_until_it_fails(lambda descriptor: files.append(os.fdopen(descriptor)))
 
 
 @task
