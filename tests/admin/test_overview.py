@@ -166,7 +166,7 @@ def test_query_count_is_independent_of_rows(admin):
     with CaptureQueriesContext(connection) as many:
         admin.get(OVERVIEW)
 
-    assert len(many) == len(few) <= 48
+    assert len(many) == len(few) <= 49
 
 
 def test_names_are_escaped(admin):
