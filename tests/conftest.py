@@ -200,6 +200,8 @@ def pytest_report_header() -> str:
 @pytest.fixture
 def clock():
     """Stop the workers' clock in this process. Advance it by changing ``clock.now``."""
+    from django_pgqueue.execution.connections import session_pool
+
     from .support.stand_ins import ManualClock
 
     with (
@@ -209,6 +211,8 @@ def clock():
         mock.patch("django_pgqueue.execution.connections.session_pool._reconnected_at", 0.0),
     ):
         yield clock
+        # By the real clock, these sessions may have become idle in the future, so nothing would close them.
+        session_pool.close_unused(0.0)
 
 
 @pytest.fixture
