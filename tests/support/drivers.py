@@ -212,7 +212,7 @@ class ClaimerDriver:
         with suppress(_GivenUpError), self._session.transaction() as connection:
             self.claimer.claim(connection, self._names, wanted)
             raise _GivenUpError
-        self.claimer.failed()
+        self.claimer.start_over()
 
     def claim_until_idle(self) -> None:
         """Claim until a scan finds nothing."""

@@ -266,7 +266,7 @@ class Child:
         if requested_at:
             self._claim_table.set_vitals(drain_confirmed_for=requested_at)
         else:
-            self.loop.claimer.failed()  # After a drain, what the claimer knew about the queues is out of date.
+            self.loop.claimer.start_over()  # After a drain, what the claimer knew about the queues is out of date.
 
     def _refresh_pauses_at(self, at: float) -> None:
         self.loop.call_at(at, self._refresh_pauses)

@@ -213,7 +213,7 @@ class LoopTransaction:
 
     def _failed(self, plan: _Plan, error: Exception, *, has_committed: bool) -> None:
         self._outcome_buffer.failed()
-        self._claimer.failed()
+        self._claimer.start_over()
         if plan.checks_admission:
             self._claimer.admission_checker.failed(error, is_cause=error is self._admission_error)
         if plan.is_one_statement or has_committed:
@@ -237,7 +237,7 @@ class LoopTransaction:
                 self._session.close()  # The session itself may be at fault, as with an outdated prepared statement.
             return 0.0
         self._stall.failed(error)
-        self._claimer.failed()
+        self._claimer.start_over()
         if is_lock_conflict(error):
             self._names.confirmed()  # the transaction was certainly rolled back
             return BUSY_RETRY_SECONDS * random.uniform(0.8, 1.2)

@@ -110,7 +110,7 @@ class Claimer:
         if paused != self.paused:
             self.paused = paused
             self._scanner.set_pauses(paused)
-            self.failed()  # different jobs may come first now
+            self.start_over()  # different jobs may come first now
         return is_new
 
     def expect_job(self, at: float) -> None:
@@ -144,8 +144,8 @@ class Claimer:
         """Do nothing before *until*."""
         self.next_at = max(self.next_at, until)
 
-    def failed(self) -> None:
-        """Disregard the last claim or scan, because it was rolled back or its outcome is unknown."""
+    def start_over(self) -> None:
+        """Claim as if nothing were known, because the last claim or scan has failed or is out of date."""
         if self._mode is not Mode.ISOLATING:
             self._set_mode(Mode.WOKEN)
 

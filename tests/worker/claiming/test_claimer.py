@@ -211,7 +211,7 @@ def test_no_event_shortens_the_backoff_after_every_job_was_refused(claimer, cloc
     claimer.refused()
     claimer.delay(clock.now + 100)
 
-    claimer.wake(), claimer.request_scan(), claimer.expect_job(0.0), claimer.failed()
+    claimer.wake(), claimer.request_scan(), claimer.expect_job(0.0), claimer.start_over()
 
     assert claimer.is_isolating
     assert claimer.next_at > clock.now + 90
