@@ -188,35 +188,45 @@ class Claimer:
         breaker = self.circuit_breaker
         if breaker.to_probe and (probe := breaker.claim(connection, names, self.quarantine.excluded_ids)):
             return probe
-        has_scanned = self.scans_first
-        jobs = (
-            self._scan_and_claim(connection, names, wanted) if has_scanned else self._claim(connection, names, wanted)
-        )
-        if not jobs and not has_scanned and self._may_scan_after_empty_claim():
-            has_scanned = True
+        scans_first = self.scans_first
+        jobs = [] if scans_first else self._claim(connection, names, wanted)
+        must_scan = scans_first or (not jobs and self._may_scan_after_empty_claim())
+        if must_scan:
             jobs = self._scan_and_claim(connection, names, wanted)
-        is_full = len(jobs) == wanted
-        has_found_none = has_scanned and not jobs
-        has_backlog_ended = has_found_none and self.has_backlog
-        if is_full or has_found_none:
-            self.has_backlog = is_full
 
-        has_found_late = self._scanner.scan_older(connection) or (
-            has_backlog_ended and self._scanner.scan_backlog(connection, began_at=self.found_none_at)
-        )
-        is_backlog = is_full and self._mode in (Mode.BUSY, Mode.SCANNING)
-        if has_found_late or is_backlog:
+        if len(jobs) == wanted:
+            self._after_full_claim(connection)
+        elif must_scan and not jobs:
+            self._after_empty_scan(connection, began)
+        else:
+            self._after_short_claim(connection)
+        return jobs
+
+    def _after_full_claim(self, connection: psycopg.Connection) -> None:
+        self.has_backlog = True
+        has_found_late = self._scanner.scan_older(connection)
+        if has_found_late or self._mode in (Mode.BUSY, Mode.SCANNING):
             self._set_mode(Mode.BUSY)
-        elif is_full:
-            # The claim may have taken exactly the last jobs.
+        else:  # The claim may have taken exactly the last jobs.
             self._set_mode(Mode.SCANNING, self._throttle.soon_at)
-        elif not has_found_none:
-            # Let these jobs start, and possibly finish, before scanning for more.
-            self._set_mode(Mode.SCANNING, self._throttle.later_at)
+
+    def _after_empty_scan(self, connection: psycopg.Connection, began: float) -> None:
+        had_backlog, self.has_backlog = self.has_backlog, False
+        has_found_late = self._scanner.scan_older(connection) or (
+            had_backlog and self._scanner.scan_backlog(connection, began_at=self.found_none_at)
+        )
+        if has_found_late:
+            self._set_mode(Mode.BUSY)
         else:
             self.found_none_at = began
             self._set_mode(Mode.IDLE, clock.now() + self._idle_seconds())
-        return jobs
+
+    def _after_short_claim(self, connection: psycopg.Connection) -> None:
+        has_found_late = self._scanner.scan_older(connection)
+        if has_found_late:
+            self._set_mode(Mode.BUSY)
+        else:  # Let these jobs start, and possibly finish, before scanning for more.
+            self._set_mode(Mode.SCANNING, self._throttle.later_at)
 
     def scan_for_backlog(self, connection: psycopg.Connection, queue_names: set[str]) -> bool:
         """
