@@ -68,7 +68,7 @@ class StatusReporter:
         self.next_at = self._more_jobs_allowed_at if is_full else float("inf")
 
     def report(self, idle_since: float) -> None:
-        """Report an iteration. The child has had a free slot and no job for it since *idle_since*, unless that is 0."""
+        """Report an iteration. *idle_since* is the start of the latest scan that left a slot without a job, or 0."""
         now = clock.now()
         self._claim_table.set_vitals(loop_alive_at=now)
         if now >= self.next_at:
