@@ -67,7 +67,7 @@ class ControlLoop:
     is_drained: bool = False
     is_retiring: bool = False
     may_claim_at: float = 0.0
-    _may_claim: bool = True  # false if the last claim that was due had to be delayed
+    _is_held_back: bool = False  # the last claim that was due had to be delayed
     _retry_at: float = 0.0  # when to use the database again after a failure
     # The functions passed to `call_at`, with their times.
     _calls: dict[Callable[[], None], float] = field(default_factory=dict)
@@ -94,7 +94,7 @@ class ControlLoop:
         if not has_room and self.claimer.is_idle and self.takes_jobs:
             self.claimer.request_scan()  # It runs once there is room. Until then, new jobs may not wake this child.
         # Unless a new job would start here at once, it must be announced to another child or worker.
-        is_idle = has_room and self._may_claim and not self.claimer.has_backlog
+        is_idle = has_room and not self._is_held_back and not self.claimer.has_backlog
         self.status.report(self.claimer.found_none_at if is_idle else 0.0)
         return self._seconds_to_sleep(has_room=has_room)
 
@@ -121,6 +121,7 @@ class ControlLoop:
         has_checks = now >= self.claimer.admission_checker.next_at and not self.is_stopping
         if has_checks:  # Admission checks run even without a free slot, because they may admit an urgent job.
             self.claimer.wake()
+        self._delay_claim_if_held_back(now)
         wanted = self._wanted(now, is_admitting=has_checks)
         if not wanted and not has_checks:
             self._is_batching = self._may_batch(now)
@@ -192,13 +193,18 @@ class ControlLoop:
         """How many jobs are running or waiting for a slot."""
         return len(self.jobs.claims) - len(self.outcomes)
 
-    def _wanted(self, now: float, *, is_admitting: bool) -> int:
+    def _delay_claim_if_held_back(self, now: float) -> None:
+        """A due claim waits for *may_claim_at*, for leases to be renewed, and for receivers and logs to catch up."""
         if now < self.claimer.next_at:
-            return 0
+            return
         claims_until = self.claim_table.vital("claims_until") or inf
-        self._may_claim = self.may_claim_at <= now < claims_until and not self.completion.reporter.is_backlogged
-        if not self._may_claim:
+        self._is_held_back = not (self.may_claim_at <= now < claims_until) or self.completion.reporter.is_backlogged
+        if self._is_held_back:
             self.claimer.delay(now + RECHECK_SECONDS)
+
+    def _wanted(self, now: float, *, is_admitting: bool) -> int:
+        """Return how many jobs to claim in this iteration."""
+        if now < self.claimer.next_at:
             return 0
         if self.outcomes.ready and self.claimer.will_scan and not self.unfinished_count:
             # Write the last outcomes first, which needs only one statement. While more can follow, the scan must not
