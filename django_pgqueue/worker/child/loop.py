@@ -22,6 +22,7 @@ from django_pgqueue.worker.claiming.prefetch import Prefetch
 from django_pgqueue.worker.ipc.claim_table import ClaimTable
 from django_pgqueue.worker.ipc.protocol import MORE, SCAN, WAKE
 from django_pgqueue.worker.ipc.wakeup import Wakeup
+from django_pgqueue.worker.slots.job import InFlightJob
 from django_pgqueue.worker.slots.slots import Slots
 
 from .completion import CompletionHandler, OutcomeBuffer
@@ -76,75 +77,65 @@ class ControlLoop:
 
     def run_once(self) -> float:
         """Run one iteration. Return the seconds to sleep afterward."""
-        if self.slots.finished:
-            self._collect_finished()
+        self._collect_finished()
         if self.slots.is_suspect:
             self.on_suspect()
-        if clock.now() > self._release_at:
-            self.release_unstarted()
-            self.prefetch.stalled()
+        self._release_stalled()
         if clock.now() >= self._retry_at:
             try:
-                if self._calls:
-                    self._run_due_calls()
+                self._run_due_calls()
                 self._finalize_and_claim()
             except psycopg.Error as error:
                 self._recover_from(error)
         has_room = self._claimable_count() > 0
-        if not has_room and self.claimer.is_idle and self.takes_jobs:
-            self.claimer.request_scan()  # It runs once there is room. Until then, new jobs may not wake this child.
-        # Unless a new job would start here at once, it must be announced to another child or worker.
-        is_idle = has_room and not self._is_held_back and not self.claimer.has_backlog
-        self.status.report(self.claimer.found_none_at if is_idle else 0.0)
+        self._report_idleness(has_room=has_room)
         return self._seconds_to_sleep(has_room=has_room)
 
-    def _recover_from(self, error: psycopg.Error) -> None:
-        self._retry_at = clock.now() + self.transaction.recover_from(error)
-
     def _collect_finished(self) -> None:
+        if not self.slots.finished:
+            return
         finished = self.jobs.collect_finished()
+        self._count(finished)
+        self.completion.collect(finished)
+        if self.claimer.is_idle and not self._is_any_worker_notified:
+            self.claimer.request_scan()  # These jobs may have enqueued others, which would wait for the next poll.
+
+    def _count(self, finished: Sequence[InFlightJob]) -> None:
         self.finished_count += len(finished)
         if self.slots.runner.paused_tasks:  # Their jobs must not use up *max_jobs*.
             self.finished_count -= sum(type(job.attempted.outcome) is Postponed for job in finished if job.attempted)
         self.prefetch.finished(len(finished), sum([job.attempted.seconds for job in finished if job.attempted]))
-        self.completion.collect(finished)
-        if self.claimer.is_idle and not self._is_any_worker_notified:
-            self.claimer.request_scan()  # These jobs may have enqueued others, which would wait for the next poll.
 
     @property
     def _is_any_worker_notified(self) -> bool:
         return bool(self.claim_table.vital("leader_since") or self.claim_table.vital("follower_since"))
 
     def _finalize_and_claim(self) -> None:
-        """Write the buffered outcomes, claim jobs and start them, unless all that can wait."""
+        """Run a transaction if there are jobs to claim or to admit, or outcomes that can't wait for more."""
         now = clock.now()
-        has_checks = now >= self.claimer.admission_checker.next_at and not self.is_stopping
-        if has_checks:  # Admission checks run even without a free slot, because they may admit an urgent job.
+        is_admitting = now >= self._admit_at
+        if is_admitting:
             self.claimer.wake()
         self._delay_claim_if_held_back(now)
-        wanted = self._wanted(now, is_admitting=has_checks)
-        if not wanted and not has_checks:
-            self._is_batching = self._may_batch(now)
-            if self._is_batching or now < self.transaction.next_at:
-                self._report_database_ok(now)  # no statement was needed, so none has failed
-                return
+        wanted = self._wanted(now, is_admitting=is_admitting)
+        is_urgent = wanted > 0 or is_admitting
+        self._is_batching = not is_urgent and self._may_batch(now)
+        if is_urgent or (now >= self.transaction.next_at and not self._is_batching):
+            self._run_transaction(wanted, began=now)
+        self._report_database_ok()  # also if no statement was needed, since none has failed
+
+    def _run_transaction(self, wanted: int, began: float) -> None:
+        """Write the buffered outcomes, claim up to *wanted* jobs and start them."""
         self.listener.listen_if_leader()
-        if self.outcomes.busy:
-            self.completion.retry_busy()
+        self.completion.retry_busy()
         result = self.transaction.run(wanted, self.jobs.claims)
         self.completion.handle_result(result.finalize_result)
         if result.claimed:
-            self._start(result, took=clock.now() - now)
+            self._start(result, took=clock.now() - began)
         is_full = len(result.claimed) == wanted
         if wanted and (is_full or self.unfinished_count < self.slots.count):
             # Only after publishing the claims. Until then this child appears idle and would be the one woken.
             self.status.claimed(is_full=is_full)
-        self._report_database_ok(clock.now())
-
-    def _report_database_ok(self, now: float) -> None:
-        if not self.login.is_refused:  # A refused login must fail the health check, which reads this time.
-            failures = self.claimer.admission_checker.failures
-            self.claim_table.set_vitals(database_ok_at=now, admission_failing_at=failures.reported_at)
 
     def _start(self, result: TransactionResult, took: float) -> None:
         claimed = result.claimed
@@ -155,7 +146,30 @@ class ControlLoop:
             self.jobs.start(claimed, result.earlier, result.lease_expires_at)
             self.prefetch.claimed(len(claimed), sum([len(job.args) + len(job.kwargs) for job in claimed]), took)
 
+    def _recover_from(self, error: psycopg.Error) -> None:
+        self._retry_at = clock.now() + self.transaction.recover_from(error)
+
+    # ---- reporting to the supervisor
+
+    def _report_database_ok(self) -> None:
+        if not self.login.is_refused:  # A refused login must fail the health check, which reads this time.
+            failures = self.claimer.admission_checker.failures
+            self.claim_table.set_vitals(database_ok_at=clock.now(), admission_failing_at=failures.reported_at)
+
+    def _report_idleness(self, *, has_room: bool) -> None:
+        if not has_room and self.claimer.is_idle and self.takes_jobs:
+            self.claimer.request_scan()  # It runs once there is room. Until then, new jobs may not wake this child.
+        # Unless a new job would start here at once, it must be announced to another child or worker.
+        is_idle = has_room and not self._is_held_back and not self.claimer.has_backlog
+        self.status.report(self.claimer.found_none_at if is_idle else 0.0)
+
     # ---- releasing jobs
+
+    def _release_stalled(self) -> None:
+        """Release prefetched jobs that have waited too long for a slot."""
+        if clock.now() > self._release_at:
+            self.release_unstarted()
+            self.prefetch.stalled()
 
     @property
     def _release_at(self) -> float:
@@ -192,6 +206,11 @@ class ControlLoop:
     def unfinished_count(self) -> int:
         """How many jobs are running or waiting for a slot."""
         return len(self.jobs.claims) - len(self.outcomes)
+
+    @property
+    def _admit_at(self) -> float:
+        """When admission checks are due. They run even without a free slot, because they may admit an urgent job."""
+        return inf if self.is_stopping else self.claimer.admission_checker.next_at
 
     def _delay_claim_if_held_back(self, now: float) -> None:
         """A due claim waits for *may_claim_at*, for leases to be renewed, and for receivers and logs to catch up."""
@@ -259,11 +278,8 @@ class ControlLoop:
         now = clock.now()
         if self._is_batching:
             return max(self.outcomes.ready_since + BATCH_WAIT_SECONDS - now, 0.0)
-        database_at = min(self.transaction.next_at, inf, *self._calls.values())
-        if not self.is_stopping:
-            database_at = min(database_at, self.claimer.admission_checker.next_at)
-        if has_room:
-            database_at = min(database_at, self.claimer.next_at)
+        claim_at = self.claimer.next_at if has_room else inf
+        database_at = min(claim_at, self._admit_at, self.transaction.next_at, *self._calls.values())
         wake_at = min(max(database_at, self._retry_at), self.status.next_at, self._release_at)
         return max(min(wake_at - now, MAX_SLEEP_SECONDS), 0.0)
 

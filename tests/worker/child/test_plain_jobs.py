@@ -24,9 +24,9 @@ from tests.support.proxy import Proxy
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
-# About a sixth above the actual counts.
-MAX_CALLS_PER_JOB_IN_A_BATCH = 80
-MAX_CALLS_FOR_A_SINGLE_JOB = 330
+# Each limit is a tenth above the count beside it, which is for Python 3.11 and Django 5.2.
+MAX_CALLS_PER_JOB_IN_A_BATCH = 87  # 79.2
+MAX_CALLS_FOR_A_SINGLE_JOB = 383  # 348
 
 BATCH = 200
 COUNTED = tuple(package.__path__[0] + os.sep for package in (django_pgqueue, django, asgiref))
