@@ -14,7 +14,8 @@ import pytest
 from django_pgqueue.worker import threads
 from django_pgqueue.worker.child.startup.schedule_sync import ScheduleSync
 from django_pgqueue.worker.child.supervisor_link import CommandReader
-from django_pgqueue.worker.logs import LogWriter, _avoid_duplicate, _with_default_format
+from django_pgqueue.worker.log_writer import LogWriter
+from django_pgqueue.worker.logs import _avoid_duplicate, _with_default_format
 from django_pgqueue.worker.maintenance.loop import MaintenanceThread
 from django_pgqueue.worker.slots.stopping.interrupter import Interrupter
 from django_pgqueue.worker.supervisor.listener import Listener

@@ -17,7 +17,8 @@ from django_pgqueue.core.outcomes import Outcome
 from django_pgqueue.execution import attempt
 from django_pgqueue.execution.attempt import FinishedAttempt
 from django_pgqueue.worker import threads
-from django_pgqueue.worker.logs import LogWriter, restore_loggers
+from django_pgqueue.worker.log_writer import LogWriter
+from django_pgqueue.worker.logs import restore_loggers
 from django_pgqueue.worker.threads import Call, SerialThread
 
 logger = logging.getLogger("django_pgqueue")

@@ -26,7 +26,7 @@ from django_pgqueue.db.scan import scan_queues
 from django_pgqueue.worker.config import WorkerConfig
 from django_pgqueue.worker.dead_letter_mail import sending_in_background
 from django_pgqueue.worker.ipc.process import ChildProcess, Launcher
-from django_pgqueue.worker.logs import LogWriter
+from django_pgqueue.worker.log_writer import LogWriter
 from django_pgqueue.worker.maintenance.loop import MaintenanceThread
 from django_pgqueue.worker.maintenance.pause_watcher import Drain
 from django_pgqueue.worker.threads import Watchdog

@@ -11,7 +11,7 @@ from asgiref.sync import sync_to_async
 from django_pgqueue.execution.logs import MAX_LOG_BYTES, MAX_LOG_LINE_CHARS, CapturedLog
 from django_pgqueue.logs import JobFilter
 from django_pgqueue.models import Job, JobAttempt
-from django_pgqueue.worker.logs import LogWriter
+from django_pgqueue.worker.log_writer import LogWriter
 from tests.support.app import tasks
 from tests.support.documents import DOCS, blocks
 from tests.support.helpers import PATIENCE_SECONDS
