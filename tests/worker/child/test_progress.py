@@ -116,12 +116,14 @@ def test_a_value_is_visible_while_the_task_runs_even_if_no_other_follows(driver,
 def test_the_loop_wakes_for_a_value_that_came_too_soon_and_then_sleeps_again(driver, start):
     job = start()
     job.context.progress(1, 3)
-    driver.run_once()
-    assert not driver.loop._calls
+    driver.run_until(lambda: driver.claimer.is_idle)
+    assert driver.run_once() > completion.INTERVAL_SECONDS
 
     job.context.progress(2, 3)
 
-    assert driver.run_once() <= completion.INTERVAL_SECONDS
+    assert driver.run_once() <= completion.INTERVAL_SECONDS and job.done == 1
+    driver.clock.now += completion.INTERVAL_SECONDS
+    assert driver.run_once() > completion.INTERVAL_SECONDS and job.done == 2
 
 
 def test_one_statement_stores_the_progress_of_all_jobs(driver, start):
