@@ -8,7 +8,7 @@ from django_pgqueue.core.formatting import capped, format_count, format_duration
 from django_pgqueue.core.text import manage_command
 from django_pgqueue.db.limits.blocked_jobs import StalledGroup
 
-from .problem import Problem, Severity, jobs_page, names, quoted, with_command
+from .problem import Problem, Severity, jobs_page, names, quoted
 
 COUNTED_DEPENDENTS = 100
 
@@ -22,11 +22,10 @@ def stuck_dependents(job_ids: Sequence[int], backend: str) -> Iterator[Problem]:
         "%(count)s jobs are waiting for dependencies that have failed or were cancelled, such as job %(job)s.",
         len(job_ids),
     ) % {"count": format_count(capped(len(job_ids), COUNTED_DEPENDENTS)), "job": job_ids[0]}
-    remedy = with_command(
-        gettext("Requeue those dependencies, or cancel the waiting job. To list them, run: %(command)s"),
-        manage_command("pgqueue show", job_ids[0], backend=backend),
-    )
-    yield Problem("failed_dependency", Severity.WARNING, text, remedy, jobs_page(q=f"#{job_ids[0]}"))
+    remedy = gettext("Requeue those dependencies, or cancel the waiting job. To list them, run: %(command)s")
+    command = manage_command("pgqueue show", job_ids[0], backend=backend)
+    problem = Problem("failed_dependency", Severity.WARNING, text, remedy, jobs_page(q=f"#{job_ids[0]}"))
+    yield problem.with_command(command)
 
 
 def stalled_groups(groups: Sequence[StalledGroup], backend: str = "default") -> Iterator[Problem]:
@@ -44,13 +43,9 @@ def stalled_groups(groups: Sequence[StalledGroup], backend: str = "default") -> 
         text += " " + gettext("Other stalled groups: %(groups)s.") % {
             "groups": names([group.name for group in groups[1:]])
         }
-    yield Problem(
-        "standing_lane",
-        Severity.ERROR,
-        text,
-        _remedy(group, backend),
-        jobs_page(q=f"#{group.holder_id or group.waiting_id}"),
-    )
+    remedy, command = _remedy(group, backend)
+    link = jobs_page(q=f"#{group.holder_id or group.waiting_id}")
+    yield Problem("standing_lane", Severity.ERROR, text, remedy, link, command)
 
 
 def _reason(group: StalledGroup) -> str:
@@ -66,25 +61,27 @@ def _reason(group: StalledGroup) -> str:
     return gettext(", where job %(holder)s has been waiting to start for %(time)s") % values
 
 
-def _remedy(group: StalledGroup, backend: str) -> str:
+def _remedy(group: StalledGroup, backend: str) -> tuple[str, str]:
+    """Return the remedy and the command in it, which may be empty."""
+    command = ""
     if group.holder_id is None:
-        return with_command(
-            gettext("Start a worker that runs the current release: %(command)s"),
-            manage_command("runworker", backend=backend),
-        )
-    if group.key_holder_id is not None:
-        return gettext(
+        remedy = gettext("Start a worker that runs the current release: %(command)s")
+        command = manage_command("runworker", backend=backend)
+    elif group.key_holder_id is not None:
+        remedy = gettext(
             "The failed job cannot be requeued because job %(job)s now has its key. Discard it in the admin."
-        ) % {"job": group.key_holder_id}
-    if group.holder_status == "failed":
-        return with_command("%(command)s", manage_command("pgqueue requeue", group.holder_id, backend=backend))
-    if group.holder_status == "held":
-        return gettext("Record the outcome of the effect in the admin.")
-    if group.holder_status == "running":
-        return with_command(
-            gettext("If that job is stuck, cancel it: %(command)s"),
-            manage_command("pgqueue cancel", group.holder_id, backend=backend),
         )
-    return gettext(
-        "Check whether that job is waiting for a retry, and whether queue %(queue)s is paused or has no workers."
-    ) % {"queue": quoted(group.holder_queue or "")}
+    elif group.holder_status == "failed":
+        remedy = "%(command)s"
+        command = manage_command("pgqueue requeue", group.holder_id, backend=backend)
+    elif group.holder_status == "held":
+        remedy = gettext("Record the outcome of the effect in the admin.")
+    elif group.holder_status == "running":
+        remedy = gettext("If that job is stuck, cancel it: %(command)s")
+        command = manage_command("pgqueue cancel", group.holder_id, backend=backend)
+    else:
+        remedy = gettext(
+            "Check whether that job is waiting for a retry, and whether queue %(queue)s is paused or has no workers."
+        )
+    values = {"command": command, "job": group.key_holder_id, "queue": quoted(group.holder_queue or "")}
+    return remedy % values, command

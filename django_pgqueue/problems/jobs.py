@@ -25,7 +25,6 @@ from .problem import (
     jobs_page,
     names,
     quoted,
-    with_command,
 )
 from .scope import Scope, interval_of, serves
 
@@ -75,15 +74,13 @@ def busy_workers(scope: Scope, workers: Sequence[ReportedWorker], facts: JobFact
             "other": waiting[0].first_id,
             "queue": quoted(waiting[0].queue_name),
         }
-        remedy = with_command(
-            gettext(
-                "Inspect the stack: %(command)s. If the jobs are stuck, restart the worker and set a timeout on their "
-                "tasks. If they are just slow, add workers."
-            ),
-            manage_command("pgqueue stack", groups[0].first_id, backend=scope.backend),
+        remedy = gettext(
+            "Inspect the stack: %(command)s. If the jobs are stuck, restart the worker and set a timeout on their "
+            "tasks. If they are just slow, add workers."
         )
+        command = manage_command("pgqueue stack", groups[0].first_id, backend=scope.backend)
         severity = Severity.ERROR if seconds > max(HUNG_AFTER_SECONDS, scope.max_wait) else Severity.WARNING
-        yield Problem("busy_worker", severity, text, remedy, jobs_page(status="running"))
+        yield Problem("busy_worker", severity, text, remedy, jobs_page(status="running")).with_command(command)
 
 
 def late_queues(
@@ -100,11 +97,10 @@ def late_queues(
                 "queue": quoted(name),
                 "jobs": describe_backlog(counts[name], -queue_range.due_in),
             }
-            remedy = with_command(
-                gettext("Add workers, or check what the current ones are running: %(command)s"),
-                manage_command("pgqueue list", status="running", backend=scope.backend),
-            )
-            yield Problem("late_queue", Severity.ERROR, text, remedy, jobs_page(status="due", queue=name))
+            remedy = gettext("Add workers, or check what the current ones are running: %(command)s")
+            command = manage_command("pgqueue list", status="running", backend=scope.backend)
+            problem = Problem("late_queue", Severity.ERROR, text, remedy, jobs_page(status="due", queue=name))
+            yield problem.with_command(command)
 
 
 def outage(pause: QueuePause) -> Problem:
@@ -128,11 +124,10 @@ def paused_queue(pause: QueuePause, backend: str) -> Problem:
     }
     if pause.until is not None:
         text += " " + gettext("The pause ends on %(until)s.") % {"until": format_timestamp(pause.until)}
-    remedy = with_command(
-        gettext("To resume it, run: %(command)s"),
-        manage_command("pgqueue resume", pause.queue_name, by=pause.paused_by, backend=backend),
-    )
-    return Problem("paused_queue", Severity.INFO, text, remedy, Link("django_pgqueue_pause_changelist", {}))
+    remedy = gettext("To resume it, run: %(command)s")
+    command = manage_command("pgqueue resume", pause.queue_name, by=pause.paused_by, backend=backend)
+    problem = Problem("paused_queue", Severity.INFO, text, remedy, Link("django_pgqueue_pause_changelist", {}))
+    return problem.with_command(command)
 
 
 def unanswered_effects(effects: Sequence[Unanswered], using: str) -> Iterator[Problem]:
@@ -172,10 +167,8 @@ def failing_schedule(schedule: FailingSchedule) -> Problem:
         "schedule": quoted(schedule.name),
         "time": format_duration(schedule.late or 0),
     }
-    remedy = with_command(
-        gettext(
-            "Check the worker log for import errors, or start a worker whose code defines this schedule: %(command)s"
-        ),
-        manage_command("runworker", backend=schedule.backend),
+    remedy = gettext(
+        "Check the worker log for import errors, or start a worker whose code defines this schedule: %(command)s"
     )
-    return Problem("failing_schedule", Severity.ERROR, text, remedy, page)
+    command = manage_command("runworker", backend=schedule.backend)
+    return Problem("failing_schedule", Severity.ERROR, text, remedy, page).with_command(command)

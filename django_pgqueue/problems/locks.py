@@ -8,7 +8,7 @@ from django_pgqueue.core.formatting import format_duration
 from django_pgqueue.db.monitoring.health import LongRunning, ReportedWorker
 from django_pgqueue.db.monitoring.locks import Session, Wait, task_session
 
-from .problem import Problem, Severity, jobs_page, quoted, with_command
+from .problem import Problem, Severity, jobs_page, quoted
 
 
 def blocked_workers(
@@ -30,7 +30,7 @@ def blocked_workers(
                 "%(count)s sessions have been waiting up to %(time)s for a lock held by %(holder)s.",
                 others,
             ) % {"count": others, "time": format_duration(wait.seconds), "holder": describe_session(wait.holder)}
-            yield Problem("blocked_session", Severity.WARNING, text, _remedy(wait.holder))
+            yield _with_remedy(Problem("blocked_session", Severity.WARNING, text), wait.holder)
 
 
 def _blocked_worker(worker: ReportedWorker, groups: Sequence[LongRunning], count: int, wait: Wait) -> Problem:
@@ -54,7 +54,8 @@ def _blocked_worker(worker: ReportedWorker, groups: Sequence[LongRunning], count
             "%(count)s of the %(slots)s slots of worker %(worker)s have been waiting %(time)s for a lock held by "
             "%(holder)s."
         )
-    return Problem("blocked_worker", severity, text % values, _remedy(wait.holder), jobs_page(status="running"))
+    problem = Problem("blocked_worker", severity, text % values, link=jobs_page(status="running"))
+    return _with_remedy(problem, wait.holder)
 
 
 def locked_tables(holders: Sequence[Session]) -> Problem:
@@ -66,14 +67,9 @@ def locked_tables(holders: Sequence[Session]) -> Problem:
             gettext("A query on the job tables timed out. The tables are locked, or the database is overloaded."),
             gettext("Try again shortly."),
         )
-    text = gettext("The job tables are locked by %(holder)s.")
+    text = gettext("The job tables are locked by %(holder)s.") % {"holder": describe_session(holders[0])}
     remedy = gettext("If a migration is running, wait for it to finish; jobs resume automatically.")
-    return Problem(
-        "locked_tables",
-        Severity.ERROR,
-        text % {"holder": describe_session(holders[0])},
-        _remedy(holders[0], after=f"{remedy} "),
-    )
+    return _with_remedy(Problem("locked_tables", Severity.ERROR, text, remedy), holders[0])
 
 
 def describe_session(session: Session) -> str:
@@ -93,10 +89,10 @@ def describe_session(session: Session) -> str:
     }
 
 
-def _remedy(session: Session, after: str = "") -> str:
-    if not session.pid:
-        return after + gettext("Find it in pg_prepared_xacts, and commit it or roll it back.")
-    return with_command(
-        after + gettext("If the session is not needed, terminate it: %(command)s"),
-        f"SELECT pg_terminate_backend({session.pid})",
-    )
+def _with_remedy(problem: Problem, holder: Session) -> Problem:
+    """Add to the remedy of *problem* how to free the lock of *holder*."""
+    before = problem.remedy and f"{problem.remedy} "
+    if not holder.pid:
+        return problem._replace(remedy=before + gettext("Find it in pg_prepared_xacts, and commit it or roll it back."))
+    remedy = before + gettext("If the session is not needed, terminate it: %(command)s")
+    return problem._replace(remedy=remedy).with_command(f"SELECT pg_terminate_backend({holder.pid})")

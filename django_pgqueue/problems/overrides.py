@@ -11,7 +11,7 @@ from django_pgqueue.db.base import Connection
 from django_pgqueue.db.limits import overrides
 from django_pgqueue.models.overrides import read_overrides, workers_that_ignore_overrides
 
-from .problem import Link, Problem, Severity, names, quoted, with_command
+from .problem import Link, Problem, Severity, names, quoted
 
 SHOWN_OVERRIDES = 10  # A project may have one for each customer.
 GROUPS_PAGE = Link("django_pgqueue_job_groups", {})
@@ -22,16 +22,15 @@ def overridden_limits(connection: Connection, backend: str) -> Iterator[Problem]
     active = read_overrides(connection, limit=SHOWN_OVERRIDES)
     for name, override in active.items():
         command = manage_command("pgqueue limit --reset", override.reference, backend=backend)
-        remedy = with_command(gettext("To restore the declared limit, run: %(command)s"), command)
+        remedy = gettext("To restore the declared limit, run: %(command)s")
         kind = "paused_group" if override.is_pause else "limit_override"
-        yield Problem(kind, Severity.INFO, describe_override(override), remedy, GROUPS_PAGE)
+        yield Problem(kind, Severity.INFO, describe_override(override), remedy, GROUPS_PAGE).with_command(command)
         yield from _unenforced_rate(connection, name, override)
     if len(active) == SHOWN_OVERRIDES and (others := overrides.count(connection)[0] - len(active)) > 0:
         text = gettext("Further groups that are paused or have an override: %(count)s.") % {"count": others}
-        remedy = with_command(
-            gettext("To list them, run: %(command)s"), manage_command("pgqueue limit", backend=backend)
-        )
-        yield Problem("limit_override", Severity.INFO, text, remedy, GROUPS_PAGE)
+        remedy = gettext("To list them, run: %(command)s")
+        command = manage_command("pgqueue limit", backend=backend)
+        yield Problem("limit_override", Severity.INFO, text, remedy, GROUPS_PAGE).with_command(command)
 
 
 def _unenforced_rate(connection: Connection, name: str, override: Override) -> Iterator[Problem]:

@@ -34,6 +34,9 @@ class Problem(NamedTuple):
 
     *kind* is a stable, machine-readable code. *text* describes the finding and *remedy*, which may be empty, suggests a
     fix; both are plain text in the active language. *link* points to a related admin page, if there is one.
+
+    The other fields are for the overview. It shows *command*, a part of the remedy, as code, and reads more about the
+    *subject*. A subject consists of plain values, because projects may serialize a problem as JSON.
     """
 
     kind: str
@@ -41,31 +44,12 @@ class Problem(NamedTuple):
     text: str
     remedy: str = ""
     link: Link | None = None
+    command: str = ""
+    subject: object = None
 
-
-class Finding(str):
-    """The text of a problem, and its *subject*, about which the overview shows more."""
-
-    subject: object
-
-
-def about(subject: object, text: str) -> Finding:
-    finding = Finding(text)
-    finding.subject = subject
-    return finding
-
-
-class Remedy(str):
-    """The text of a remedy that contains a *command*, which the overview shows as code."""
-
-    command: str
-
-
-def with_command(template: str, command: str) -> Remedy:
-    """Return *template* with *command* in place of ``%(command)s``."""
-    remedy = Remedy(template % {"command": command})
-    remedy.command = command
-    return remedy
+    def with_command(self, command: str) -> "Problem":
+        """Return this problem with *command*, which replaces ``%(command)s`` in the remedy."""
+        return self._replace(remedy=self.remedy % {"command": command}, command=command)
 
 
 def incomplete_check(subjects: Sequence[object]) -> Problem:

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator, Sequence
 from datetime import datetime
+from typing import NamedTuple
 
 from django.utils.translation import gettext, ngettext
 
@@ -20,7 +21,18 @@ from django_pgqueue.db.controls.paused_tasks import PausedTask
 from django_pgqueue.db.monitoring.health import COUNT_LIMIT, FailingTask, JobOfUnknownTask, LongJob
 from django_pgqueue.models.task_paths import exact_name
 
-from .problem import Link, Problem, Severity, about, jobs_page, names, quoted, with_command
+from .problem import Link, Problem, Severity, jobs_page, names, quoted
+
+
+class Failures(NamedTuple):
+    """The subject of a failing task's problem. The values are those of its `FailingTask`."""
+
+    task_path: str
+    error_class: str
+    http_status: str
+    error_name: str
+    capped_failures: int
+    last_attempt_id: int | None
 
 
 def failing_tasks(tasks: Sequence[FailingTask]) -> Iterator[Problem]:
@@ -40,14 +52,20 @@ def failing_tasks(tasks: Sequence[FailingTask]) -> Iterator[Problem]:
             cause = _filter_for_cause(task, tasks)
             # The command changes what the link lists.
             filters = {"status": "failed", "task": exact_name(task.task_path), **cause}
-            remedy: str = with_command(
-                gettext("Read the traceback, fix the cause, and requeue the jobs: %(command)s"),
-                manage_command("pgqueue requeue", backend=task.backend, **filters),
-            )
+            command = manage_command("pgqueue requeue", backend=task.backend, **filters)
+            remedy = gettext("Read the traceback, fix the cause, and requeue the jobs: %(command)s")
         else:
             filters = {"status": "retrying", "task": exact_name(task.task_path)}
+            command = ""
             remedy = gettext("The jobs will be retried automatically. Read the traceback and fix the cause.")
-        yield Problem("failing_task", Severity.ERROR, about(task, text), remedy, jobs_page(**filters))
+        problem = Problem("failing_task", Severity.ERROR, text, remedy, jobs_page(**filters), subject=_subject(task))
+        yield problem.with_command(command)
+
+
+def _subject(task: FailingTask) -> Failures:
+    return Failures(
+        task.task_path, task.error_class, task.http_status, task.error_name, task.capped_failures, task.last_attempt_id
+    )
 
 
 def _filter_for_cause(task: FailingTask, tasks: Sequence[FailingTask]) -> dict[str, str]:
@@ -69,15 +87,13 @@ def long_jobs(jobs: Sequence[LongJob]) -> Iterator[Problem]:
             "task": registry.name_of(job.task_path),
             "time": format_duration(job.seconds),
         }
-        remedy = with_command(
-            gettext(
-                "Inspect the stack: %(command)s. If the job is stuck, cancel it. If this duration is expected, set a "
-                "longer timeout on the task."
-            ),
-            manage_command("pgqueue stack", job.id, backend=job.backend),
+        remedy = gettext(
+            "Inspect the stack: %(command)s. If the job is stuck, cancel it. If this duration is expected, set a "
+            "longer timeout on the task."
         )
+        command = manage_command("pgqueue stack", job.id, backend=job.backend)
         link = jobs_page(status="running", task=exact_name(job.task_path))
-        yield Problem("long_job", Severity.WARNING, text, remedy, link)
+        yield Problem("long_job", Severity.WARNING, text, remedy, link).with_command(command)
 
 
 def _allowed_seconds(job: LongJob) -> float:
@@ -95,14 +111,12 @@ def unknown_task(job: JobOfUnknownTask, backend: str) -> Problem:
         "reason": job.reason.rstrip("."),
     }
     task = exact_name(job.task_path)
-    remedy = with_command(
-        gettext(
-            "Fix the error and restart the workers; the jobs then run within ten minutes. If the task was removed "
-            "permanently, cancel its remaining jobs: %(command)s"
-        ),
-        manage_command("pgqueue cancel", backend=backend, task=task),
+    remedy = gettext(
+        "Fix the error and restart the workers; the jobs then run within ten minutes. If the task was removed "
+        "permanently, cancel its remaining jobs: %(command)s"
     )
-    return Problem("unknown_task", Severity.ERROR, text, remedy, jobs_page(task=task))
+    command = manage_command("pgqueue cancel", backend=backend, task=task)
+    return Problem("unknown_task", Severity.ERROR, text, remedy, jobs_page(task=task)).with_command(command)
 
 
 def dead_letters(count: int, last_at: datetime) -> Problem:
@@ -117,12 +131,11 @@ def dead_letters(count: int, last_at: datetime) -> Problem:
 
 
 def paused_task(pause: PausedTask, backend: str) -> Problem:
-    remedy = with_command(
-        gettext("To resume it, run: %(command)s"),
-        manage_command("pgqueue resume-task", pause.task_path, by=pause.paused_by, backend=backend),
-    )
-    text = about(pause, describe_pause(pause))
-    return Problem("paused_task", Severity.INFO, text, remedy, Link("django_pgqueue_job_tasks", {}))
+    remedy = gettext("To resume it, run: %(command)s")
+    command = manage_command("pgqueue resume-task", pause.task_path, by=pause.paused_by, backend=backend)
+    link = Link("django_pgqueue_job_tasks", {})
+    problem = Problem("paused_task", Severity.INFO, describe_pause(pause), remedy, link, subject=pause.task_path)
+    return problem.with_command(command)
 
 
 def only_paused() -> Problem:

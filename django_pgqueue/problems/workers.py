@@ -9,7 +9,7 @@ from django_pgqueue.core.text import manage_command
 from django_pgqueue.db.monitoring.health import ReportedWorker
 from django_pgqueue.db.scan import QueueRange
 
-from .problem import Link, Problem, Severity, about, describe_backlog, names, quoted, with_command
+from .problem import Link, Problem, Severity, describe_backlog, names, quoted
 from .scope import MAX_WAIT_SECONDS, Scope, interval_of, is_assigned, serves
 
 WORKERS_PAGE = Link("django_pgqueue_worker_changelist", {})
@@ -18,7 +18,7 @@ WORKERS_PAGE = Link("django_pgqueue_worker_changelist", {})
 def first_steps() -> Problem:
     text = gettext("No jobs have been enqueued yet.")
     remedy = gettext("Enqueue one with my_task.enqueue(), then start a worker: %(command)s")
-    return Problem("first_steps", Severity.INFO, text, with_command(remedy, manage_command("runworker")))
+    return Problem("first_steps", Severity.INFO, text, remedy).with_command(manage_command("runworker"))
 
 
 def no_problems(workers: Sequence[ReportedWorker]) -> Problem:
@@ -39,12 +39,8 @@ def no_workers(scope: Scope) -> Problem:
         text = gettext("No workers are running, so jobs are not being processed.")
     else:
         text = gettext("No workers are running on %(host)s.") % {"host": scope.hostname}
-    return Problem(
-        "no_worker",
-        Severity.ERROR,
-        text,
-        with_command(gettext("Start a worker: %(command)s"), _runworker_command(scope)),
-    )
+    remedy = gettext("Start a worker: %(command)s")
+    return Problem("no_worker", Severity.ERROR, text, remedy).with_command(_runworker_command(scope))
 
 
 def unserved_queues(
@@ -66,25 +62,26 @@ def unserved_queues(
             "queue": quoted(name),
             "jobs": describe_backlog(counts[name], oldest[name]),
         }
-        remedy = _unserved_remedy(workers, [name], _runworker_command(scope, name))
-        yield Problem("unserved_queue", Severity.ERROR, text, remedy, WORKERS_PAGE)
+        yield _unserved(text, workers, [name], _runworker_command(scope, name))
     if idle := [name for name in unserved if name not in counts]:
         text = ngettext("No worker serves queue %(queues)s.", "No worker serves queues %(queues)s.", len(idle))
-        remedy = _unserved_remedy(workers, idle, _runworker_command(scope))
-        yield Problem("unserved_queue", Severity.ERROR, text % {"queues": names(idle)}, remedy, WORKERS_PAGE)
+        yield _unserved(text % {"queues": names(idle)}, workers, idle, _runworker_command(scope))
 
 
-def _unserved_remedy(workers: Sequence[ReportedWorker], queue_names: Sequence[str], command: str) -> str:
+def _unserved(text: str, workers: Sequence[ReportedWorker], queue_names: Sequence[str], command: str) -> Problem:
     if any(is_assigned(worker, name) for worker in workers for name in queue_names):
-        return with_command(gettext("Resume a drained worker, or start another: %(command)s"), command)
-    return with_command(gettext("Start a worker: %(command)s"), command)
+        remedy = gettext("Resume a drained worker, or start another: %(command)s")
+    else:
+        remedy = gettext("Start a worker: %(command)s")
+    return Problem("unserved_queue", Severity.ERROR, text, remedy, WORKERS_PAGE).with_command(command)
 
 
 def drained_workers(workers: Sequence[ReportedWorker]) -> Iterator[Problem]:
     """Yield a notice if an operator has drained any of the *workers*."""
     if drained := sorted(worker.name for worker in workers if worker.is_drained):
         remedy = gettext("A drain lasts until the worker is resumed or restarted.")
-        yield Problem("drained_worker", Severity.INFO, about(drained, describe_drained(drained)), remedy, WORKERS_PAGE)
+        text = describe_drained(drained)
+        yield Problem("drained_worker", Severity.INFO, text, remedy, WORKERS_PAGE, subject=tuple(drained))
 
 
 def describe_drained(worker_names: Sequence[str]) -> str:

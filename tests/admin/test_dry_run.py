@@ -79,6 +79,6 @@ def test_suggested_command_requeues_only_its_cause():
         make_attempt(job, error_class="requests.HTTPError", fingerprint=f"a-{status}", ended_at=timezone.now())
     [problem] = [each for each in find_problems() if "HTTPError (503)" in each.text]
 
-    call_command(*shlex.split(problem.remedy.command)[1:])
+    call_command(*shlex.split(problem.command)[1:])
 
     assert list(Job.objects.filter(status="pending")) == [jobs[503]]

@@ -76,7 +76,7 @@ def _future_schedule():
     ScheduleProgress.objects.create(schedule=schedule, **times)
     [problem] = problems("future_time")
     for step in problem.remedy.split(" and then "):
-        yield problem._replace(remedy=step), set()
+        yield problem._replace(remedy=step, command=""), set()
 
 
 def long_jobs():
@@ -158,8 +158,8 @@ def functions_that_print_commands():
     )
 
 
-def run(remedy, worker_command):
-    command = getattr(remedy, "command", None) or remedy[remedy.index("manage.py") :]
+def run(problem, worker_command):
+    command = problem.command or problem.remedy[problem.remedy.index("manage.py") :]
     _, name, *words = shlex.split(command)
     if name == worker_command:
         load_command_class("django_pgqueue", name).create_parser("manage.py", name).parse_args(words)
@@ -179,7 +179,7 @@ def test_a_printed_command_is_accepted_and_changes_only_its_jobs(name, monkeypat
 
     for problem, ids in globals()[name]():
         before = set(Job.objects.values_list("pk", "status"))
-        run(problem.remedy, worker_command)
+        run(problem, worker_command)
         assert {pk for pk, _ in before - set(Job.objects.values_list("pk", "status"))} == ids, problem
 
 

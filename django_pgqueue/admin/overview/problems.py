@@ -31,7 +31,7 @@ from django_pgqueue.models import Job, JobAttempt, Worker
 from django_pgqueue.models.calls import CALL_COLUMNS, PREVIEW_BYTES, call_of, with_json_text
 from django_pgqueue.models.statuses import ready_ids
 from django_pgqueue.problems import workers
-from django_pgqueue.problems.problem import Link, Problem, Remedy, names
+from django_pgqueue.problems.problem import Link, Problem, names
 
 ONE_LINE_KINDS = ("failing_task", "paused_queue", "paused_task", "paused_group", "limit_override", "drained_worker")
 SHOWN_MESSAGES = 100  # Masking one needs the arguments of its job.
@@ -100,13 +100,13 @@ class ProblemList:
         is_one_line = problem.kind in ONE_LINE_KINDS
         return ProblemRow(
             text=text,
-            remedy=_remedy_html(problem.remedy),
+            remedy=_remedy_html(problem),
             severity=problem.severity,
             url=self._url_of(problem.link),
             can_requeue=self._can_requeue(problem),
             id=row_id,
             # The first steps are instructions for a page that has nothing else to show.
-            is_folded=is_one_line or (isinstance(problem.remedy, Remedy) and problem.kind != "first_steps"),
+            is_folded=is_one_line or (bool(_command(problem)) and problem.kind != "first_steps"),
             is_one_line=is_one_line,
             failure=self._failure(problem),
             waiting=self._waiting(problem),
@@ -148,8 +148,8 @@ class ProblemList:
     # Paused tasks
 
     def _waiting(self, problem: Problem) -> str:
-        pause = _subject(problem, "paused_task")
-        return format_count(self._backlog.waiting_for(pause.task_path)) if pause and self._backlog else ""
+        task_path = _subject(problem, "paused_task")
+        return format_count(self._backlog.waiting_for(task_path)) if task_path is not None and self._backlog else ""
 
     @cached_property
     def _backlog(self) -> backlog.Backlog | None:
@@ -185,8 +185,12 @@ class ProblemList:
 
 
 def _subject(problem: Problem, kind: str) -> Any:
-    # A running process of 0.11.0 imports this module late, and its texts have no subject.
-    return getattr(problem.text, "subject", None) if problem.kind == kind else None
+    # A running process of 0.11.0 imports this module late, and its problems have neither a subject nor a command.
+    return getattr(problem, "subject", None) if problem.kind == kind else None
+
+
+def _command(problem: Problem) -> str:
+    return getattr(problem, "command", "")
 
 
 def _key(problem: Problem) -> str:
@@ -198,9 +202,9 @@ def _key(problem: Problem) -> str:
     return sha256(ascii(parts).encode()).hexdigest()[:12]
 
 
-def _remedy_html(remedy: str) -> str:
-    """Return *remedy* with its command, if it has one, as copyable code."""
-    if not isinstance(remedy, Remedy):
-        return remedy
-    before, command, after = remedy.partition(remedy.command)
+def _remedy_html(problem: Problem) -> str:
+    """Return the remedy with its command, if it has one, as copyable code."""
+    if not _command(problem):
+        return problem.remedy
+    before, command, after = problem.remedy.partition(problem.command)
     return format_html("{}{}{}", before, copyable(command), after)
