@@ -5,7 +5,7 @@ from contextlib import closing, contextmanager
 
 import psycopg
 import pytest
-from django.db import connection
+from django.db import ProgrammingError, connection
 
 from django_pgqueue.db.client.connection import Session
 from django_pgqueue.db.client.reconnect import StandbyWait
@@ -14,7 +14,7 @@ from django_pgqueue.models import Job
 from django_pgqueue.monitoring import doctor, health
 from django_pgqueue.problems.workers import WORKERS_PAGE
 from tests.support.app.tasks import nothing
-from tests.support.helpers import InThread, database_alias, enqueue, run_sql, wait_until
+from tests.support.helpers import InThread, database_alias, enqueue, run_sql, sql, wait_until
 from tests.support.monitoring import make_due_since, register_fake_worker
 from tests.support.roles import worker_role  # noqa: F401
 from tests.support.workers import OFTEN
@@ -81,6 +81,9 @@ def test_a_worker_opens_no_session_that_would_hang_too(monkeypatch, worker_role)
 def test_a_role_that_may_not_see_sessions_can_still_connect(worker_role, privilege):  # noqa: F811
     run_sql(f"REVOKE {privilege} FROM PUBLIC")
     try:
+        with database_alias("restricted", user=worker_role.name) as restricted, pytest.raises(ProgrammingError):
+            sql(restricted, WAITING)
+
         with absent_standby():
             assert not is_refused(**SYNCHRONOUS, user=worker_role.name)
     finally:

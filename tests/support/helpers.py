@@ -1,4 +1,13 @@
-"""Small helpers for setting up test situations."""
+"""
+Small helpers for setting up test situations.
+
+`run_sql` uses the test's own connection, and `sql` the one that you pass. These open another:
+
+- `second_connection`: a Django connection, as another process of the project has. Use it to hold a lock.
+- `worker_session`: a worker's `Session`, with its short timeouts. Use it for code that takes a session.
+- `actor`: the psycopg connection of such a session, which waits long for locks. Use it to stage a race of statements.
+- `database_alias`: a Django connection with other options or another user, for code that takes an alias.
+"""
 
 import logging
 import re
@@ -43,6 +52,7 @@ def name_of(value: Any) -> str:
 
 
 def new_job(**changes: Any) -> NewJob:
+    """Return what an enqueue inserts."""
     values = {
         "backend": "default",
         "queue_name": "default",
@@ -391,6 +401,8 @@ def database_alias(name: str, **options: Any) -> Iterator[Any]:
     """Add an alias for the test database, with its own connection and *options* added to its OPTIONS."""
     connection = connections["default"].copy(name)
     connection.settings_dict["OPTIONS"].update(options)
+    for option in options.keys() & {"user", "password", "host", "port"}:
+        connection.settings_dict[option.upper()] = options[option]  # Django prefers these settings to the options.
     connections[name] = connection
     try:
         yield connection
