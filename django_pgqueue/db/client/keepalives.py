@@ -5,8 +5,8 @@ With Linux's defaults, the other side waits 15 minutes if it has unacknowledged 
 a worker's query keeps its slot, and a server's session keeps its locks. So both sides of a connection get timeouts.
 
 A worker can repeat its own statements, so its connections give up well before a lease expires. A task can't, so its
-connections survive any outage that its lease survives. They get no ``tcp_user_timeout``, which also ends a connection
-on a healthy network if the other side stops reading, as a ``COPY`` does while it waits for a lock.
+connections survive any outage that its lease survives, up to an hour. They get no ``tcp_user_timeout``, which also ends
+a connection on a healthy network if the other side stops reading, as a ``COPY`` does while it waits for a lock.
 `execution.connections.silent_failures` takes its place.
 """
 
@@ -37,10 +37,12 @@ SET tcp_user_timeout = 30000
 
 MIN_OUTAGE_SECONDS = 60.0  # A short lease should make recovery faster, and not make tasks fail sooner.
 GIVE_UP_FACTOR = 1.25  # After an outage, the worker needs some seconds to reconnect and to notice that it is over.
-PROBES = 7  # The outage must last from the first to the last, so 60 s take one every 10 s.
+MIN_PROBES = 7  # The outage must last from the first to the last, so 60 s take one every 10 s.
+MAX_PROBES = 127  # Linux refuses more.
+USUAL_INTERVAL_SECONDS = 10
+MAX_INTERVAL_SECONDS = 30  # Probes also keep a NAT or firewall from forgetting the connection, which can take a minute.
 PSYCOPG_CONNECT_SECONDS = 130  # psycopg's default connect_timeout
 LINUX_INTERVAL_SECONDS, LINUX_PROBES = 75, 9
-MAX_INTERVAL_SECONDS = 32_767  # Linux refuses more.
 MAX_TIMEOUT_SECONDS = 2**31 // 1_000  # PostgreSQL refuses more.
 
 # For the select list of a statement that runs anyway. A session's reset undoes it.
@@ -59,8 +61,11 @@ class Keepalives(NamedTuple):
 
     @classmethod
     def surviving(cls, outage_seconds: float) -> "Keepalives":
-        interval = min(ceil(outage_seconds / (PROBES - 1)), MAX_INTERVAL_SECONDS)
-        return cls(interval, interval, PROBES)
+        """For a longer outage, send more probes. Only when there can be no more are they sent less often."""
+        interval = min(ceil(outage_seconds / (MIN_PROBES - 1)), USUAL_INTERVAL_SECONDS)
+        interval = max(interval, min(ceil(outage_seconds / (MAX_PROBES - 1)), MAX_INTERVAL_SECONDS))
+        probes = ceil(outage_seconds / interval) + 1
+        return cls(interval, interval, min(max(probes, MIN_PROBES), MAX_PROBES))
 
 
 class TaskTimeouts(NamedTuple):
