@@ -34,6 +34,7 @@ class _Silence:
     since: float
     count_at_last_check: int = 0
     count_after_outage: int | None = None
+    awaits_resend: bool = False
 
 
 @dataclass(slots=True)
@@ -44,10 +45,11 @@ class _Watch:
     is_jobs_database: bool
     silence: _Silence | None = None
 
-    def is_lost(self, state: system.TcpState, now: float, renewed_at: float) -> bool:
+    def observe(self, state: system.TcpState, now: float, renewed_at: float) -> None:
+        """Record the connection's *state* at the time *now*."""
         if not state.unanswered:
             self.silence = None
-            return False
+            return
         if self.silence is None or now - state.seconds_since_answer > self.silence.since:
             self.silence = _Silence(now)
         silence = self.silence
@@ -56,9 +58,14 @@ class _Watch:
         if silence.count_after_outage is None and should_be_over:
             silence.count_after_outage = state.unanswered
         # The last check's count, because the answer to a newer packet may be on its way.
-        has_had_try = silence.count_after_outage is None or silence.count_at_last_check > silence.count_after_outage
+        silence.awaits_resend = (
+            silence.count_after_outage is not None and silence.count_at_last_check <= silence.count_after_outage
+        )
         silence.count_at_last_check = state.unanswered
-        return has_had_try and now - silence.since > self.give_up_seconds
+
+    def is_lost(self, now: float) -> bool:
+        silence = self.silence
+        return silence is not None and not silence.awaits_resend and now - silence.since > self.give_up_seconds
 
 
 _lease: float | None = None  # Only a worker's child sets it.
@@ -107,8 +114,11 @@ def close_lost(renewed_at: float) -> None:
         if (pgconn := reference()) is None or (found := _watches.get(pgconn)) is None:
             continue
         with suppress(psycopg.Error, OSError):  # It has been closed.
-            state = system.tcp_state(pgconn.socket)
-            if state is not None and found.is_lost(state, clock.now(), renewed_at):
+            if (state := system.tcp_state(pgconn.socket)) is None:
+                continue
+            now = clock.now()
+            found.observe(state, now, renewed_at)
+            if found.is_lost(now):
                 _close(pgconn, found.give_up_seconds)
 
 
