@@ -4,6 +4,7 @@ What differs between Linux, macOS and Windows in any process. `worker.system` ha
 No other module asks which system it is on. Where a name is defined twice, the branch for Unix documents it.
 """
 
+import _socket
 import os
 import select
 import signal
@@ -13,7 +14,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Collection
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any, NamedTuple, NoReturn
 
@@ -54,12 +55,16 @@ else:
         """Windows can't fork."""
 
 
-def duplicate_socket(descriptor: int) -> socket.socket:
-    """Return a socket for the same connection. On Windows, ``os.dup()`` accepts only files."""
-    return socket.socket(fileno=socket.dup(descriptor))
+# Not socket.socket, which a project may have replaced. PySocks' class takes every descriptor for an IPv4 stream.
+RawSocket = _socket.socket
 
 
-def abort_connection(connected: socket.socket) -> None:
+def duplicate_socket(descriptor: int) -> closing[RawSocket]:
+    """Provide a socket for the same connection, for one block. On Windows, ``os.dup()`` accepts only files."""
+    return closing(RawSocket(fileno=socket.dup(descriptor)))
+
+
+def abort_connection(connected: RawSocket) -> None:
     """Wake the threads that wait on *connected*. Closing it then discards what it hasn't delivered."""
     connected.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
     connected.shutdown(socket.SHUT_RDWR)
@@ -82,7 +87,7 @@ if sys.platform == "linux":
         """Return the state of the socket *descriptor*, or ``None`` if it isn't TCP or the system doesn't tell."""
         # No duplicate: creating and closing one releases the GIL, which is slow to get back from busy tasks. So the
         # calling thread must not be one that can be interrupted, or the descriptor might be closed.
-        borrowed = socket.socket(fileno=descriptor)
+        borrowed = RawSocket(fileno=descriptor)
         try:
             with suppress(OSError, struct.error):
                 info = borrowed.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
@@ -92,7 +97,7 @@ if sys.platform == "linux":
         finally:
             borrowed.detach()
 
-    def set_keepalives(connected: socket.socket, idle: int, interval: int, probes: int) -> None:
+    def set_keepalives(connected: RawSocket, idle: int, interval: int, probes: int) -> None:
         """Set the timing of keepalives for the TCP socket *connected*."""
         connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, idle)
         connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, interval)
@@ -103,7 +108,7 @@ else:
     def tcp_state(descriptor: int) -> TcpState | None:
         return None
 
-    def set_keepalives(connected: socket.socket, idle: int, interval: int, probes: int) -> None:
+    def set_keepalives(connected: RawSocket, idle: int, interval: int, probes: int) -> None:
         """These systems are for development."""
 
 

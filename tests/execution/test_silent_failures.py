@@ -21,13 +21,21 @@ from tests.support.session_state import run_jobs_of_a_slot
 DEFAULT = Keepalives(10, 10, 7)
 
 
-@pytest.mark.parametrize("lease", [1, 59, 60, 61, 300, 86_400])
+@pytest.mark.parametrize("lease", [1, 59, 60, 61, 300, 1_260, 1_261, 3_600])
 def test_both_sides_survive_any_outage_that_the_lease_survives_and_at_least_a_minute(lease):
     client, server, give_up_seconds = keepalives.for_task(lease, {})
 
     assert client == server
-    assert max(lease, 60) <= client.interval * (client.probes - 1) < max(lease, 60) + client.probes
+    assert max(lease, 60) <= client.interval * (client.probes - 1) < max(lease, 60) + client.interval
     assert max(lease, 60) + 15 <= give_up_seconds
+
+
+@pytest.mark.parametrize(("lease", "seconds"), [(300, 10), (1_260, 10), (3_600, 29), (86_400, 30), (10**9, 30)])
+def test_a_long_lease_does_not_let_a_firewall_forget_the_connection(lease, seconds):
+    client, server, _ = keepalives.for_task(lease, {})
+
+    assert client[:2] == server[:2] == (seconds, seconds)
+    assert client.probes == server.probes <= 127
 
 
 @pytest.mark.parametrize(
@@ -38,12 +46,12 @@ def test_both_sides_survive_any_outage_that_the_lease_survives_and_at_least_a_mi
         ({"keepalives": "0"}, None),
         ({"keepalives_idle": "300"}, ((300, 10, 7), DEFAULT, 75)),
         ({"keepalives_interval": "2", "keepalives_count": "3"}, (None, DEFAULT, 75)),
-        ({"keepalives_interval": "60", "keepalives_count": "10"}, (None, (100, 100, 7), 750)),
-        ({"keepalives_interval": "20"}, (None, (30, 30, 7), 225)),
-        ({"keepalives_count": "4"}, (None, (50, 50, 7), 375)),
+        ({"keepalives_interval": "60", "keepalives_count": "10"}, (None, (10, 10, 61), 750)),
+        ({"keepalives_interval": "20"}, (None, (10, 10, 19), 225)),
+        ({"keepalives_count": "4"}, (None, (10, 10, 31), 375)),
         ({"tcp_user_timeout": "12000"}, ((2, 2, 7), DEFAULT, 75)),
-        ({"tcp_user_timeout": "600000"}, ((100, 100, 7), (100, 100, 7), 750)),
-        ({"tcp_user_timeout": "2147483647"}, ((32_767, 32_767, 7), (32_767, 32_767, 7), 2_147_483)),
+        ({"tcp_user_timeout": "600000"}, ((10, 10, 61), (10, 10, 61), 750)),
+        ({"tcp_user_timeout": "2147483647"}, ((30, 30, 127), (30, 30, 127), 2_147_483)),
         ({"options": "-c tcp_keepalives_idle=5"}, (DEFAULT, None, 75)),
     ],
     ids=str,
@@ -83,7 +91,8 @@ def lost_after(resends=RESENDS, answered_at=(), renewed_at=(), is_jobs_database=
     for now in range(1, 300):
         answer = max((at for at in answered_at if at <= now), default=0)
         state = TcpState(sum(answer < at <= now for at in resends), now - answer)
-        if watch.is_lost(state, now, max((at for at in renewed_at if at <= now), default=-10)):
+        watch.observe(state, now, max((at for at in renewed_at if at <= now), default=-10))
+        if watch.is_lost(now):
             return now
     return None
 
@@ -152,7 +161,7 @@ def test_each_job_of_a_reused_session_has_the_keepalives(over_tcp):
     first, second, third = run_jobs_of_a_slot(job, job, job)
 
     assert first == second == third
-    assert first[1:] == ((20, 20, 7, 0), 3)
+    assert first[1:] == ((10, 10, 13, 0), 3)
 
 
 @pytest.mark.linux
@@ -197,6 +206,24 @@ def test_tcp_sockets_get_keepalives_and_a_unix_socket_is_left_alone(monkeypatch,
     assert [call.args[1] for call in set_keepalives.call_args_list] == idle
     assert bool(server_sql) == bool(idle)
     assert silent_failures.give_up_seconds(pgconn) == 75
+
+
+class ProxySocket(socket.socket):
+    """Like PySocks' class, it doesn't ask a descriptor for its family."""
+
+    def __init__(self, family=socket.AF_INET, kind=socket.SOCK_STREAM, proto=0, *args, **options):
+        super().__init__(family, kind, proto, *args, **options)
+
+
+@pytest.mark.linux
+@pytest.mark.parametrize(("family", "is_tcp"), [(socket.AF_INET, True), (socket.AF_UNIX, False)])
+def test_a_project_may_replace_the_socket_class(monkeypatch, family, is_tcp):
+    monkeypatch.setattr(silent_failures, "_lease", 60)
+
+    with socket.socket(family) as unconnected, mock.patch("socket.socket", ProxySocket):
+        server_sql = silent_failures.watch(mock.Mock(info=[], socket=unconnected.fileno()), "default")
+
+    assert bool(server_sql) == is_tcp
 
 
 # ---- The COMMIT of an atomic task

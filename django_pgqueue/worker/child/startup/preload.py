@@ -19,7 +19,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-from django_pgqueue.core.system import take_over_stdin
+from django_pgqueue.core.system import RawSocket, duplicate_socket, take_over_stdin
 from django_pgqueue.registry import import_task_modules
 from django_pgqueue.worker import launch
 from django_pgqueue.worker.config import WorkerConfig
@@ -139,7 +139,7 @@ def _open_connections(stdin: int) -> list[str]:
     for descriptor in [int(path.name) for path in Path("/proc/self/fd").iterdir()]:
         if (inode := _socket_inode(descriptor)) is None or inode in ours:
             continue
-        with socket.socket(fileno=os.dup(descriptor)) as each:
+        with duplicate_socket(descriptor) as each:
             if each.type != socket.SOCK_DGRAM:  # syslog and StatsD clients only send, in whole messages
                 found[descriptor] = _describe(each)
     if found:
@@ -154,7 +154,7 @@ def _socket_inode(descriptor: int) -> int | None:
     return None
 
 
-def _describe(connection: socket.socket) -> str:
+def _describe(connection: RawSocket) -> str:
     with suppress(OSError):
         if peer := connection.getpeername():
             return f"a connection to {peer!r} open"
@@ -169,7 +169,7 @@ def _sockets_of_event_loops() -> dict[int, str]:
         value.fileno(): _describe_loop(loop)
         for loop in loops
         for value in vars(loop).values()
-        if isinstance(value, socket.socket)
+        if isinstance(value, RawSocket)
     }
 
 
