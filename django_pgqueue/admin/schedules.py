@@ -170,7 +170,8 @@ class ScheduleAdmin(ReadOnlyAdmin):
         return super().get_changelist_form(request, **{"form": ScheduleRowForm, **kwargs})
 
     def get_form(self, request: HttpRequest, obj: Schedule | None = None, change: bool = False, **kwargs: Any) -> Any:
-        form: Any = super().get_form(request, obj, change, **kwargs)  # a new class for each call
+        # A base class may have the signature in Django's documentation, which takes *change* only as a keyword.
+        form: Any = super().get_form(request, obj, change=change, **kwargs)  # a new class for each call
         form.database = self.database
         return form
 

@@ -1,5 +1,6 @@
 """The pages in a project's own site: another AdminSite, a base class, and a Content-Security-Policy with a nonce."""
 
+import inspect
 import re
 
 import django
@@ -10,8 +11,9 @@ from django.urls import path
 
 from django_pgqueue import admin as our_admin
 from django_pgqueue.admin import JobAdmin, register_all
-from django_pgqueue.models import Effect, Job, ScheduleProgress, Worker
-from tests.support.admin_pages import LIST, make_job, page_of, text_of
+from django_pgqueue.models import Effect, Job, Pause, ScheduleProgress, Worker
+from tests.support.admin_pages import LIST, OVERVIEW, make_job, page_of, text_of
+from tests.support.monitoring import make_worker
 from tests.support.schedules import SchedulingWorker, make_schedule
 
 
@@ -61,6 +63,118 @@ def test_a_base_class_is_added_once_and_keeps_the_projects_class():
     assert classes_on(site) == first and first[Job].__bases__ == (OwnJobAdmin, Themed)
     assert all(issubclass(each, Themed) for each in first.values())
     assert site.check(None) == []
+
+
+class Documented(admin.ModelAdmin):
+    """Overrides the hooks with the signatures in Django's documentation, or in its source if they have no entry."""
+
+    def changeform_view(self, request, object_id=None, form_url="", extra_context=None):
+        return super().changeform_view(request, object_id, form_url, extra_context)
+
+    def changelist_view(self, request, extra_context=None):
+        return super().changelist_view(request, extra_context)
+
+    def construct_change_message(self, request, form, formsets, add=False):
+        return super().construct_change_message(request, form, formsets, add)
+
+    def get_changelist(self, request, **kwargs):
+        return super().get_changelist(request, **kwargs)
+
+    def get_changelist_form(self, request, **kwargs):
+        return super().get_changelist_form(request, **kwargs)
+
+    def get_changelist_instance(self, request):
+        return super().get_changelist_instance(request)
+
+    def get_fields(self, request, obj=None):
+        return super().get_fields(request, obj)
+
+    def get_fieldsets(self, request, obj=None):
+        return super().get_fieldsets(request, obj)
+
+    def get_form(self, request, obj=None, **kwargs):
+        return super().get_form(request, obj, **kwargs)
+
+    def get_list_display(self, request):
+        return super().get_list_display(request)
+
+    def get_object(self, request, object_id, from_field=None):
+        return super().get_object(request, object_id, from_field)
+
+    def get_paginator(self, request, queryset, per_page, orphans=0, allow_empty_first_page=True):
+        return super().get_paginator(request, queryset, per_page, orphans, allow_empty_first_page)
+
+    def get_queryset(self, request):
+        return super().get_queryset(request)
+
+    def get_readonly_fields(self, request, obj=None):
+        return super().get_readonly_fields(request, obj)
+
+    def get_search_results(self, request, queryset, search_term):
+        return super().get_search_results(request, queryset, search_term)
+
+    def get_urls(self):
+        return super().get_urls()
+
+    def has_add_permission(self, request):
+        return super().has_add_permission(request)
+
+    def has_change_permission(self, request, obj=None):
+        return super().has_change_permission(request, obj)
+
+    def has_delete_permission(self, request, obj=None):
+        return super().has_delete_permission(request, obj)
+
+    def has_view_permission(self, request, obj=None):
+        return super().has_view_permission(request, obj)
+
+    def log_change(self, request, obj, message):
+        return super().log_change(request, obj, message)
+
+    def render_change_form(self, request, context, add=False, change=False, form_url="", obj=None):
+        return super().render_change_form(request, context, add, change, form_url, obj)
+
+    def response_action(self, request, queryset, **kwargs):
+        return super().response_action(request, queryset, **kwargs)
+
+    def response_change(self, request, obj):
+        return super().response_change(request, obj)
+
+    def save_model(self, request, obj, form, change):
+        return super().save_model(request, obj, form, change)
+
+
+def test_the_documented_base_class_has_every_hook_that_we_override():
+    ours = {base for each in classes_on(admin.site).values() for base in each.__mro__} - {*admin.ModelAdmin.__mro__}
+    hooks = {name for name, _ in inspect.getmembers(admin.ModelAdmin, inspect.isfunction)}
+
+    assert {name for each in ours for name in vars(each)} & hooks == vars(Documented).keys() & hooks
+
+
+@pytest.mark.system
+@pytest.mark.django_db
+def test_a_base_class_may_override_the_hooks_as_django_documents_them(admin_client, settings):
+    register_all(site := admin.AdminSite(), base=Documented)
+    settings.ROOT_URLCONF = (path("admin/", site.urls),)
+    job, schedule = make_job("failed"), make_schedule()
+    effect = Effect.objects.create(key="a", token="t", status="unknown", job_id=job.pk)
+    pause = Pause.objects.create(backend="default", queue_name="slow", paused_by="ada")
+    pages = ["", "schedule/add/", "pause/add/"]
+    for each in (job, schedule, effect, pause, make_worker()):
+        name = each._meta.model_name
+        pages += [f"{name}/", f"{name}/?q=a", f"{name}/{each.pk}/change/", f"{name}/{each.pk}/history/"]
+    call = {"task_path": job.task_path, "args": "[1, 2]"}
+    forms = {
+        "job/": {"action": "requeue", "_selected_action": job.pk, "index": 0},
+        "schedule/add/": {"name": "new", **call, "every_seconds": "1h", "missed": "latest", "time_zone": "UTC"},
+        "pause/add/": {"queue_name": "default"},
+        f"effect/{effect.pk}/change/": {"answer": "happened", "seen": "t"},
+    }
+
+    shown = {page: admin_client.get(OVERVIEW + page).status_code for page in pages}
+    saved = {page: admin_client.post(OVERVIEW + page, data).status_code for page, data in forms.items()}
+
+    assert (shown, saved) == (dict.fromkeys(pages, 200), dict.fromkeys(forms, 302))
 
 
 def test_a_base_that_would_have_no_effect_is_refused():
