@@ -198,6 +198,19 @@ def test_a_retry_can_change_the_delay_queue_and_priority():
     assert (job.available_at - job.claimed_at).total_seconds() > 3_500
 
 
+@pytest.mark.parametrize("error", [None, OSError()])
+def test_a_retry_in_decades_waits_for_the_longest_delay(define, caplog, error):
+    def park(self):
+        raise self.retry(exc=error, eta=datetime(2099, 1, 1, tzinfo=UTC))
+
+    result = define(park).delay()
+    run_jobs()
+
+    job = job_of(result)
+    assert (job.available_at - job.claimed_at).days >= 364
+    assert "Unix time" not in caplog.text + (job.last_error or "")
+
+
 def test_a_retry_keeps_the_queue_and_priority_that_an_operator_chose():
     result = tasks.count_down.delay(1, countdown=3_600)
     job_of(result).move(queue_name="slow", priority=3)

@@ -151,8 +151,8 @@ class Attempt:
         if beat.OPTIONS in self.context.metadata:  # An exchange may route a beat entry to several queues.
             for copy in copies:
                 publishing.enqueue(copy, self.options, reporting.inherited(), at_once=True)
-        if delay := _seconds_until(message.eta):
-            raise Snooze(delay)
+        if message.eta and _is_in_future(message.eta):
+            raise Snooze(message.eta)
         return message
 
     def _receive(self, message: Message) -> Request:
@@ -166,7 +166,7 @@ class Attempt:
 
     def _start(self, message: Message, request: Request) -> None:
         """Acknowledge the message, unless it has expired or is revoked."""
-        if request.expires and not _seconds_until(request.expires):
+        if request.expires and not _is_in_future(request.expires):
             request._announce_revoked("expired", False, None, True)
             # The database's clock may be behind this host's. A requeue runs the job without a deadline.
             claimed_at = (self.context.task_result.last_attempted_at or request.expires).astimezone(UTC)
@@ -252,8 +252,8 @@ class Attempt:
 
     def _retry(self, retry: Message, request: exceptions.Retry) -> NoReturn:
         if request.exc is None or self._is_expected(request.exc):
-            raise Snooze(_seconds_until(retry.eta), str(request))
-        raise Retry(_seconds_until(retry.eta), str(request)) from request.exc
+            raise Snooze(retry.eta or 0, str(request))
+        raise Retry(retry.eta or 0, str(request)) from request.exc
 
     def _is_expected(self, error: BaseException) -> bool:
         return bool(self.task.throws) and isinstance(error, self.task.throws)
@@ -301,5 +301,5 @@ def _tracer(task: celery.Task, hostname: str) -> Callable[..., Any]:
     return trace.build_tracer(task.name, task, hostname=hostname, app=task.app)
 
 
-def _seconds_until(moment: datetime | None) -> float:
-    return 0.0 if moment is None else max((moment - datetime.now(UTC)).total_seconds(), 0.0)
+def _is_in_future(moment: datetime) -> bool:
+    return moment > datetime.now(UTC)
