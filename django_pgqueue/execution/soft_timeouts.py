@@ -1,9 +1,13 @@
 """The public side of soft timeouts. Only a worker's slots enforce them; see `worker.slots.stopping.soft_timeout`."""
 
+import math
 import threading
 from collections.abc import Callable
 from datetime import timedelta
+from decimal import Decimal
 from typing import Any, TypeVar
+
+from django_pgqueue.core.parsing import Duration, parse_duration
 
 T = TypeVar("T")
 Enforcer = Callable[[Callable[[], Any], float, type[BaseException]], Any]
@@ -11,11 +15,11 @@ Enforcer = Callable[[Callable[[], Any], float, type[BaseException]], Any]
 _thread = threading.local()
 
 
-def call_with_soft_timeout(
-    function: Callable[[], T], seconds: float | timedelta, exception_class: type[BaseException]
-) -> T:
+def call_with_soft_timeout(function: Callable[[], T], seconds: Duration, exception_class: type[BaseException]) -> T:
     """
     Return ``function()``. If it is still running after *seconds*, raise ``exception_class()`` in it.
+
+    *seconds* may be any duration, such as ``"5m"``.
 
     Call this from a synchronous task. Unlike with the task's ``timeout``, the function may catch the exception and
     carry on. The exception is raised at most once per attempt, and never after the function has returned. If a query is
@@ -23,8 +27,8 @@ def call_with_soft_timeout(
 
     Outside a worker's slot, as under ``run_jobs()``, this only calls the function.
     """
-    if isinstance(seconds, timedelta):
-        seconds = seconds.total_seconds()
+    if isinstance(seconds, str | timedelta | Decimal):
+        seconds = parse_duration(seconds, "A soft timeout", minimum=-math.inf, maximum=math.inf)
     if not seconds > 0:
         raise ValueError(f"A soft timeout must be a positive number of seconds, not {seconds!r}.")
     if not (isinstance(exception_class, type) and issubclass(exception_class, BaseException)):

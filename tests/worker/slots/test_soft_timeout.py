@@ -4,6 +4,7 @@ import random
 import time
 from contextlib import suppress
 from datetime import timedelta
+from decimal import Decimal
 
 import pytest
 from asgiref.sync import sync_to_async
@@ -11,6 +12,7 @@ from django.db import connection, transaction
 from django.db.backends.signals import connection_created
 
 from django_pgqueue.core.outcomes import Retried, Succeeded
+from django_pgqueue.execution import soft_timeouts
 from django_pgqueue.execution.current import current
 from django_pgqueue.execution.soft_timeouts import call_with_soft_timeout
 from django_pgqueue.models import Job
@@ -185,6 +187,19 @@ def test_async_tasks_and_nested_calls_are_refused(slots):
 
     assert "cannot be nested" in str(ended(nested).error)
     assert "use asyncio.timeout()" in str(ended(asynchronous).error)
+
+
+@pytest.mark.parametrize("duration", [86_400, "24h", "86400", timedelta(days=1), Decimal(86_400)])
+def test_the_limit_may_be_any_duration(monkeypatch, duration):
+    monkeypatch.setattr(soft_timeouts._thread, "enforcer", lambda _, seconds, __: seconds + 0.5, raising=False)
+
+    assert call_with_soft_timeout(list, duration, TooSlowError) == 86_400.5
+
+
+@pytest.mark.parametrize("duration", ["0s", "-1", "soon", timedelta(0)])
+def test_a_duration_must_be_valid_and_positive(duration):
+    with pytest.raises(ValueError, match="A soft timeout must be"):
+        call_with_soft_timeout(list, duration, TooSlowError)
 
 
 def test_outside_a_slot_the_function_is_only_called_but_the_arguments_are_checked():
