@@ -122,11 +122,6 @@ class TaskRow(NamedTuple):
     def module(self) -> str:
         return self.path.removesuffix(self.name).rstrip(".:")
 
-    @property
-    def path_html(self) -> SafeString:
-        """For a project's own template."""
-        return breakable(self.path)
-
 
 def view(model_admin: ReadOnlyAdmin, request: HttpRequest) -> HttpResponse:
     """Render the page for the period ``since`` and the order ``o`` in the query string."""
