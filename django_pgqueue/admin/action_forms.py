@@ -16,12 +16,13 @@ from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
 from django_pgqueue.core.masking import unmask
-from django_pgqueue.core.parsing import parse_json, parse_period
-from django_pgqueue.core.times import likely_mistake, parse_when
+from django_pgqueue.core.parsing import parse_json
+from django_pgqueue.core.times import likely_mistake, parse_local_datetime, parse_when
 from django_pgqueue.exceptions import JobBusy
 from django_pgqueue.models import Job
 from django_pgqueue.models.calls import UNREADABLE, Call, call_of, stored_json
 
+from .period_field import PeriodField
 from .rendering.job_detail import load_job
 
 ONE_LINE_CHARS = 70
@@ -52,20 +53,14 @@ class RequeueForm(ActionForm):
         max_value=2**31 - 1,
         help_text=_("Requeue only this many jobs. Leave empty for all."),
     )
-    spread = forms.CharField(
+    spread = PeriodField(
         label=_("Spread over"),
+        minimum=0,
         required=False,
         help_text=_("Make the jobs due evenly over a period, such as 30m or 2h. Leave empty to start at once."),
     )
     # Until it is offered, the field is hidden. It still applies to jobs that are cancelled while the page is open.
     keep_time = forms.BooleanField(required=False, initial=True, widget=forms.HiddenInput)
-
-    def clean_spread(self) -> timedelta | None:
-        text = self.cleaned_data["spread"]
-        try:
-            return parse_period(text, gettext("The period")) if text else None
-        except ValueError as error:
-            raise forms.ValidationError(str(error)) from None
 
 
 class MoveForm(ActionForm):
@@ -102,10 +97,11 @@ class RescheduleForm(ActionForm):
         ) % {"zone": timezone.get_current_timezone_name()}
 
     def clean_when(self) -> datetime | timedelta:
+        value = parse_local_datetime(self.cleaned_data["when"]) or self.cleaned_data["when"]
         try:
-            if mistake := likely_mistake(self.cleaned_data["when"]):
+            if mistake := likely_mistake(value):
                 raise forms.ValidationError(mistake)
-            when = parse_when(self.cleaned_data["when"])
+            when = parse_when(value)
             return when if isinstance(when, datetime) else timedelta(seconds=when)
         except ValueError as error:
             raise forms.ValidationError(str(error)) from None

@@ -84,6 +84,7 @@ from .action_labels import (
 from .action_names import list_actions
 from .changelist import JobChangeList, count_in
 from .history import log_many, operator_name
+from .period_field import unit_warnings
 from .readonly import ReadOnlyAdmin
 from .rendering import job_detail
 from .rendering.display import datetime_html, seconds_between
@@ -335,8 +336,9 @@ class JobActionsAdmin(ReadOnlyAdmin):
             change = partial(self._change_many, request, self._parts(request, queryset, action), action)
             if action is RESCHEDULE:
                 self._report_new_time(request, reschedule_and_count(queryset, options["when"], change))
-            else:
-                change(**options)
+            elif change(**options) and is_confirmed:
+                for warning in unit_warnings(form):
+                    self.message_user(request, warning, messages.WARNING)
         except ValueError as error:
             if action in HAVE_FORMS:
                 form.add_error(None, str(error))

@@ -4,7 +4,7 @@ import re
 from contextlib import suppress
 from datetime import UTC, date, datetime, timedelta
 
-from django.utils import dateparse, timezone
+from django.utils import dateparse, formats, timezone
 from django.utils.translation import gettext
 
 from .conf import MAX_DATETIME
@@ -37,6 +37,19 @@ def parse_datetime(text: str) -> datetime | None:
     return time
 
 
+def parse_local_datetime(text: str) -> datetime | None:
+    """
+    Return the naive time in *text* if it has a form such as 17.05.2030 09:30 that the active language uses.
+
+    The language's other forms are ambiguous: 05/06/2030 is in May or June, and 17.05.30 may start with the year.
+    """
+    for pattern in (*formats.get_format("DATETIME_INPUT_FORMATS"), *formats.get_format("DATE_INPUT_FORMATS")):
+        if pattern.startswith("%d.%m.%Y"):
+            with suppress(ValueError):
+                return datetime.strptime(text, pattern)
+    return None
+
+
 def _in_named_zone(time: datetime, name: str) -> datetime | None:
     """Commands print the current time zone's abbreviation. Any other is ambiguous, as CST is."""
     if timezone.is_aware(time):
@@ -58,7 +71,7 @@ def parse_when(value: datetime | Duration) -> datetime | float:
             value = parse_datetime(value) or value
     if isinstance(value, datetime):
         return _aware(value)
-    if not (isinstance(value, str) and _TIME_OF_DAY.fullmatch(value.strip())):  # It would be misread as a delay.
+    if not is_time_of_day(value):
         with suppress(ValueError):
             return parse_delay(value)
     text = gettext("Enter a date and time such as 2030-05-17 09:30, or a delay such as 2h, not %(value)s.")
@@ -71,9 +84,19 @@ def likely_mistake(value: datetime | Duration) -> str:
     if isinstance(when, datetime):
         is_old = when < datetime.now(UTC) - timedelta(days=1)
         return gettext("This date is more than a day in the past. To start now, use 0.") if is_old else ""
-    if when and _BARE_NUMBER.fullmatch(str(value)):
+    if when and is_bare_number(value):
         return gettext("A number alone means seconds. Add a unit, as in 30m, or give a date and time.")
     return ""
+
+
+def is_bare_number(duration: object) -> bool:
+    """Return whether the valid *duration* has no unit, and therefore means seconds."""
+    return bool(_BARE_NUMBER.fullmatch(str(duration)))
+
+
+def is_time_of_day(value: object) -> bool:
+    """Return whether *value* is text such as 14:30:00, which `parse_duration` reads as 14.5 hours."""
+    return isinstance(value, str) and bool(_TIME_OF_DAY.fullmatch(value.strip()))
 
 
 def _aware(time: datetime) -> datetime:

@@ -9,9 +9,9 @@ from django.utils import timezone
 
 from django_pgqueue.core.times import parse_when
 from django_pgqueue.models import Job, Pause, TaskPause
-from django_pgqueue.overrides import override_limit
+from django_pgqueue.overrides import list_overrides, override_limit
 from django_pgqueue.testing import run_jobs
-from tests.support.admin_pages import make_job, run_action
+from tests.support.admin_pages import LIST, make_job, run_action
 from tests.support.app.buggy_tasks import wait_until_reset
 from tests.support.app.tasks import add
 
@@ -83,6 +83,44 @@ def test_decades_that_are_spelled_out_are_not_taken_for_a_unix_time_later(pgqueu
 
     assert not Job.objects.filter(status="failed").exists()
     assert Job.objects.get(pk=job.pk).available_at > timezone.now() + timedelta(days=19_999)
+
+
+def test_the_admin_takes_decades_for_a_pause_or_an_override(admin):
+    admin.post(f"{LIST}groups/override/", {"group": "limit:a", "max_running": 0, "duration": "18250d"})
+    admin.post(f"{LIST}tasks/pause/", {"task": add.module_path, "duration": "18250d"})
+
+    [override] = list_overrides()
+    assert min(override.until, TaskPause.objects.get().until) > timezone.now() + timedelta(days=365)
+
+
+PAUSES = {
+    "limit limit:a --max-running 0": lambda: [each.until for each in list_overrides()],
+    "pause default": lambda: [each.until for each in Pause.objects.all()],
+    f"pause-task {add.module_path}": lambda: [each.until for each in TaskPause.objects.all()],
+}
+
+
+@pytest.mark.parametrize("value", [7_200, "7200", "2h", timedelta(hours=2)])
+@pytest.mark.parametrize("words", PAUSES)
+def test_call_command_takes_any_duration_as_a_keyword(pgqueue, words, value):
+    pgqueue(*words.split(), seconds=value)
+
+    assert [round((until - timezone.now()) / timedelta(hours=1)) for until in PAUSES[words]()] == [2]
+
+
+@pytest.mark.parametrize("value", ["soon", str(NOW)])
+@pytest.mark.parametrize("words", PAUSES)
+def test_call_command_explains_an_invalid_duration(pgqueue, words, value):
+    with pytest.raises(CommandError, match="--for must be"):
+        pgqueue(*words.split(), seconds=value)
+
+    assert PAUSES[words]() == []
+
+
+@pytest.mark.parametrize("text", ["1e20", "inf", "0.5"])
+def test_the_duration_of_an_override_is_limited(pgqueue, text):
+    with pytest.raises(CommandError, match="duration must be from 1 to"):
+        pgqueue("limit", "limit:a", "--max-running", "0", "--for", text)
 
 
 @pytest.mark.parametrize("how", ["Snooze", "Retry", "backoff"])

@@ -18,6 +18,7 @@ from django.utils.translation import gettext_lazy as _
 
 from django_pgqueue.admin.actions import JobActionsAdmin
 from django_pgqueue.admin.history import operator_name
+from django_pgqueue.admin.period_field import PeriodField, unit_warnings
 from django_pgqueue.admin.readonly import ReadOnlyAdmin
 from django_pgqueue.core.keys import UNLIMITED
 from django_pgqueue.core.overrides import Override
@@ -28,7 +29,7 @@ from django_pgqueue.models.querysets import is_conflict
 from django_pgqueue.overrides import LimitChange, override_limit, reset_limit
 from django_pgqueue.problems.overrides import describe_override, ignoring_workers
 
-from .paused_tasks import PERMISSION, PeriodField
+from .paused_tasks import PERMISSION
 
 SHOWN_OVERRIDES = 50
 EXPANDED_OVERRIDES = 3  # The others are collapsed, so that the groups stay in view.
@@ -87,7 +88,7 @@ def override_view(model_admin: JobActionsAdmin, request: HttpRequest) -> HttpRes
     form = OverrideForm(request.POST or None, initial=initial, label_suffix="")
     if form.is_valid():
         try:
-            return _report(model_admin, request, _override(model_admin, request, form))
+            return _report(model_admin, request, _override(model_admin, request, form), *unit_warnings(form))
         except ValueError as error:
             form.add_error(None, str(error))
     page = {
@@ -152,9 +153,9 @@ def _check_permissions(model_admin: ReadOnlyAdmin, request: HttpRequest) -> None
         raise PermissionDenied
 
 
-def _report(model_admin: ReadOnlyAdmin, request: HttpRequest, change: LimitChange) -> HttpResponse:
+def _report(model_admin: ReadOnlyAdmin, request: HttpRequest, change: LimitChange, *warnings: str) -> HttpResponse:
     model_admin.log_change(request, LaneCall(id=UUID(int=0), lane=change.group), str(change))
     model_admin.message_user(request, str(change), messages.SUCCESS)
-    for warning in change.warnings:
+    for warning in (*warnings, *change.warnings):
         model_admin.message_user(request, warning, messages.WARNING)
     return HttpResponseRedirect(model_admin.url("groups"))

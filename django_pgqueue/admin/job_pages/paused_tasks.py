@@ -12,10 +12,10 @@ from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
 from django_pgqueue.admin.history import operator_name
+from django_pgqueue.admin.period_field import PeriodField, unit_warnings
 from django_pgqueue.admin.readonly import ReadOnlyAdmin
 from django_pgqueue.admin.schedule_form import TaskInput
 from django_pgqueue.core.formatting import format_count
-from django_pgqueue.core.parsing import parse_delay
 from django_pgqueue.db.controls import paused_tasks
 from django_pgqueue.db.monitoring.backlog import Backlog
 from django_pgqueue.models import TaskPause
@@ -27,17 +27,6 @@ MAY_WRITE = " AND ".join(map(paused_tasks.has_privilege_sql, ("SELECT", "INSERT"
 NO_PRIVILEGE = _(
     "Pausing tasks needs the table django_pgqueue_taskpause. Apply the migrations, and grant access to it."
 )
-
-
-class PeriodField(forms.CharField):
-    """How long a pause or an override lasts, in seconds, or ``None`` if it has no end."""
-
-    def clean(self, value: Any) -> float | None:
-        text = super().clean(value)
-        try:
-            return parse_delay(text, gettext("The period"), minimum=1) if text else None
-        except ValueError as error:
-            raise forms.ValidationError(str(error)) from None
 
 
 class PauseTaskForm(forms.Form):
@@ -82,9 +71,10 @@ def pause_view(model_admin: ReadOnlyAdmin, request: HttpRequest) -> HttpResponse
         page = {**model_admin.page_context(request, gettext("Pause a task")), "form": form}
         return TemplateResponse(request, "admin/django_pgqueue/job/pause_task.html", page)
     values, by = form.cleaned_data, operator_name(request)
-    paused_tasks.pause(connections[model_admin.database], values["task"], by, values["note"], values["duration"])
+    seconds = values["duration"] and values["duration"].total_seconds()
+    paused_tasks.pause(connections[model_admin.database], values["task"], by, values["note"], seconds)
     model_admin.log_change(request, TaskPause(task_path=values["task"]), gettext("Paused."))
-    for warning in beyond_pause(form["task"].value(), values["task"], model_admin.database):
+    for warning in (*unit_warnings(form), *beyond_pause(form["task"].value(), values["task"], model_admin.database)):
         model_admin.message_user(request, warning, messages.WARNING)
     text = gettext("The task was paused. Workers stop starting it within a few seconds, and its running jobs finish.")
     return _back(model_admin, request, text, messages.SUCCESS)

@@ -5,13 +5,13 @@ from typing import Any
 
 from django.core.management.base import CommandError
 
-from django_pgqueue.core.parsing import did_you_mean, parse_integer
+from django_pgqueue.core.parsing import did_you_mean, parse_duration, parse_integer
 from django_pgqueue.overrides import LimitChange, Limits, Override, list_overrides, override_limit, reset_limit
 from django_pgqueue.problems.overrides import describe_override
 
 from ..arguments import add_option, parsed_by
 from .base import Invocation, add_subcommand
-from .paused_queues import add_pause_options
+from .paused_queues import add_pause_options, pause_seconds
 
 
 def add_subcommands(subparsers: Any) -> None:
@@ -56,13 +56,15 @@ def limit(command: Invocation) -> None:
 
 def _override(command: Invocation) -> LimitChange:
     options = command.options
-    if options["seconds"] == 0:
+    seconds = pause_seconds(command)
+    if seconds == 0:
         raise CommandError("--for must be more than 0. Leave it out to keep the override until it is reset.")
     return override_limit(
         options["group"],
         max_running=options["max_running"],
         rate=options["rate"],
-        duration=options["seconds"] and timedelta(seconds=options["seconds"]),
+        # As seconds, decades would look like a Unix time.
+        duration=None if seconds is None else timedelta(seconds=parse_duration(seconds, "duration", minimum=1)),
         note=options["note"] or "",
         by=command.operator,
         using=command.backend.database,

@@ -2,6 +2,7 @@
 
 import math
 from contextlib import suppress
+from datetime import timedelta
 from typing import Any
 
 from django.core.management.base import CommandError, CommandParser
@@ -42,6 +43,15 @@ def add_pause_options(parser: CommandParser) -> None:
     add_operator(parser)
 
 
+def pause_seconds(command: Invocation) -> float | None:
+    """Return the value of ``--for``. ``call_command()`` passes a keyword argument on unparsed."""
+    value = command.options["seconds"]
+    try:
+        return parse_delay(value, "--for", maximum=math.inf) if isinstance(value, str | timedelta) else value
+    except ValueError as error:
+        raise CommandError(str(error)) from error
+
+
 def add_resume_options(parser: CommandParser) -> None:
     parser.add_argument("--everybody", action="store_true", help="also remove pauses created by other users")
     add_operator(parser)
@@ -59,7 +69,7 @@ def pause(command: Invocation) -> None:
             name,
             command.operator,
             options["note"] or "",
-            options["seconds"],
+            pause_seconds(command),
         )
     _print_pauses(command)
 

@@ -14,7 +14,7 @@ from django_pgqueue.models.task_paths import task_hint
 
 from .base import Invocation, add_subcommand
 from .filters import full_task_path
-from .paused_queues import add_pause_options, add_resume_options
+from .paused_queues import add_pause_options, add_resume_options, pause_seconds
 
 ACKNOWLEDGE_SECONDS = 5.0  # Workers poll every two seconds.
 POLL_SECONDS = 0.1
@@ -39,13 +39,14 @@ def add_subcommands(subparsers: Any) -> None:
 
 def pause(command: Invocation) -> None:
     options, database = command.options, command.backend.database
-    if options["seconds"] == 0:
+    seconds = pause_seconds(command)
+    if seconds == 0:
         raise CommandError("--for must be more than 0. Leave it out to pause the task until it is resumed.")
-    if options["task"] is None and (options["seconds"] or options["note"]):
+    if options["task"] is None and (seconds or options["note"]):
         raise CommandError("Specify the task to pause.")
     if options["task"] is not None:
         path = _path_of(command)
-        paused_tasks.pause(connections[database], path, command.operator, options["note"] or "", options["seconds"])
+        paused_tasks.pause(connections[database], path, command.operator, options["note"] or "", seconds)
         for text in beyond_pause(options["task"], path, database):
             command.note(f"Warning: {text}")
         until = time.monotonic() + ACKNOWLEDGE_SECONDS
