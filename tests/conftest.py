@@ -249,6 +249,15 @@ def start_worker(tmp_path):
 
 
 @pytest.fixture
+def proxy():
+    """A TCP proxy in front of the test database, which records statements and fails on demand."""
+    from .support.proxy import Proxy
+
+    with Proxy.to_database() as proxy:
+        yield proxy
+
+
+@pytest.fixture
 def in_english(settings):
     """Force English, for tests that assert on page text."""
     settings.LANGUAGE_CODE = "en-us"

@@ -11,7 +11,6 @@ from django.db import connection
 from django_pgqueue.models import Job
 from tests.support.helpers import job_trigger, run_sql, wait_until
 from tests.support.pooler import pgbouncer
-from tests.support.proxy import Proxy
 from tests.support.roles import worker_role as worker_role
 from tests.support.workers import barrier, trigger_barrier, wait_for_mark
 
@@ -21,12 +20,6 @@ from .project import tasks
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.direct("needs reused sessions")]
 
 ODD_ID = 'it\'s 100%(id)s \\ "é", {x}'
-
-
-@pytest.fixture
-def proxy():
-    with Proxy.to_database() as proxy:
-        yield proxy
 
 
 @pytest.mark.parametrize("assumes_role", [False, True])

@@ -20,7 +20,6 @@ from tests.support.app.models import Mark
 from tests.support.helpers import PATIENCE_SECONDS, wait_until
 from tests.support.packages import programs_with
 from tests.support.process_groups import signal_group
-from tests.support.proxy import Proxy
 from tests.support.releases import RELEASES, extract_package
 from tests.support.workers import (
     RECOVERING,
@@ -80,12 +79,6 @@ def celerys_own_worker(log, **more):
     finally:
         signal_group(worker.pid, SIGKILL)
         worker.wait()
-
-
-@pytest.fixture
-def proxy():
-    with Proxy.to_database() as proxy:
-        yield proxy
 
 
 def end_during_outage(proxy, folder, endings, **options):

@@ -34,22 +34,19 @@ from tests.support.helpers import (
     worker_config,
     worker_session,
 )
-from tests.support.proxy import Proxy
 from tests.support.workers import barrier
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
 @pytest.fixture
-def proxy():
-    with Proxy.to_database() as proxy:
-        too_late = threading.Timer(PATIENCE_SECONDS, proxy.reset)  # fail if a statement is never aborted
-        too_late.start()
-        try:
-            yield proxy
-        finally:
-            too_late.cancel()
-            too_late.join()
+def proxy(proxy):
+    """Extend the shared fixture, so that a test fails if a statement is never aborted."""
+    too_late = threading.Timer(PATIENCE_SECONDS, proxy.reset)
+    too_late.start()
+    yield proxy
+    too_late.cancel()
+    too_late.join()
 
 
 @pytest.fixture

@@ -29,7 +29,6 @@ from tests.support.helpers import (
     wait_until,
     worker_session,
 )
-from tests.support.proxy import Proxy
 from tests.support.roles import worker_role as worker_role
 from tests.support.servers import servers
 from tests.support.workers import OFTEN, PipeControlledJob, wait_for_status
@@ -186,12 +185,6 @@ class TestServers:
             wait_done(enqueue_mark("on the first", one), one)
             watched.worker.wait_for_log("is available again")
         watched.assert_survived()
-
-
-@pytest.fixture
-def proxy():
-    with Proxy.to_database() as proxy:
-        yield proxy
 
 
 def wait_for_tries(proxy):

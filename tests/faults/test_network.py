@@ -23,12 +23,6 @@ def wait_for_status(job_id, status):
 
 
 @pytest.fixture
-def proxy():
-    with Proxy.to_database() as proxy:
-        yield proxy
-
-
-@pytest.fixture
 def start_behind(start_worker, proxy):
     """Start a worker behind the proxy."""
     return lambda *flags, **environment: start_worker(*flags, DATABASE_URL=proxy.url, **environment).wait_ready()

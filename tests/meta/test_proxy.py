@@ -4,15 +4,8 @@ import psycopg
 import pytest
 
 from tests.support.helpers import InThread, run_sql, wait_until
-from tests.support.proxy import Proxy
 
 pytestmark = pytest.mark.django_db(transaction=True)
-
-
-@pytest.fixture
-def proxy():
-    with Proxy.to_database() as proxy:
-        yield proxy
 
 
 @pytest.fixture

@@ -11,7 +11,6 @@ from django_pgqueue.execution.atomic import atomically
 from django_pgqueue.worker.claiming import scanner
 from tests.support.helpers import claim_one, enqueue, enqueue_jobs, row, run_sql
 from tests.support.limits import ORDER
-from tests.support.proxy import Proxy
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -36,12 +35,6 @@ def named(trips):
         return next((name for name, text in NAMES.items() if text in statement.replace("COMMITTED", "")), statement)
 
     return [[name(statement) for statement in trip] for trip in trips]
-
-
-@pytest.fixture
-def proxy():
-    with Proxy.to_database() as proxy:
-        yield proxy
 
 
 @pytest.fixture(params=["direct", "pooled"])

@@ -28,7 +28,6 @@ from tests.support.helpers import (
     worker_config,
 )
 from tests.support.pooler import pgbouncer
-from tests.support.proxy import Proxy
 from tests.support.stand_ins import FakeChildren
 from tests.support.workers import listener
 
@@ -146,11 +145,6 @@ def newest_listener():
 
 class TestHalfOpen:
     """The network silently drops the connection, at each statement that the listener sends."""
-
-    @pytest.fixture
-    def proxy(self):
-        with Proxy.to_database() as proxy:
-            yield proxy
 
     @pytest.fixture
     def listen(self, proxy, monkeypatch):
