@@ -218,10 +218,10 @@ def test_doctor_works_for_unprivileged_role():
     run_sql("GRANT SELECT ON ALL TABLES IN SCHEMA public TO plain")
     run_sql("REVOKE SELECT ON django_migrations FROM plain")
     try:
-        run_sql("SET ROLE plain")
+        run_sql("SET SESSION AUTHORIZATION plain")  # After SET ROLE, some checks would return to the superuser.
         found = findings()
     finally:
-        run_sql("RESET ROLE")
+        run_sql("RESET SESSION AUTHORIZATION")
         run_sql("REVOKE ALL ON ALL TABLES IN SCHEMA public FROM plain")
         run_sql("DROP ROLE plain")
         connections["default"].close()
