@@ -29,6 +29,7 @@ from tests.support.helpers import (
     PATIENCE_SECONDS,
     InThread,
     actor,
+    backend,
     claim_one,
     database_alias,
     enqueue,
@@ -101,6 +102,19 @@ def test_unserializable_result_does_not_repeat_effect():
         once("charge", gateway.charge)
 
     assert (gateway.calls, effect_status()) == (1, "unstored")
+
+
+@pytest.mark.django_db(databases=["default", "other"])
+def test_a_job_records_its_effect_in_the_database_of_its_backend(settings, monkeypatch):
+    settings.TASKS = {"default": backend(), "far": backend(DATABASE="other")}
+    monkeypatch.setitem(tasks.ACTS, "charge", lambda: once("charge", Gateway().charge))
+    tasks.act.using(backend="far").enqueue("charge")
+
+    [result] = run_jobs(backend="far")
+
+    assert result.status == "SUCCESSFUL"
+    assert list(Effect.objects.using("other").values_list("key", "status")) == [("charge", "happened")]
+    assert not Effect.objects.using("default").exists()
 
 
 # ---- Unknown outcomes

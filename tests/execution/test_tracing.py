@@ -146,6 +146,19 @@ def test_message_carries_the_trace_it_was_published_in(project, use_broker, monk
     assert outside.trace_id != inside.trace_id
 
 
+def test_message_keeps_the_trace_header_of_its_caller(project, use_broker, monkeypatch):
+    sent = []
+    traceparent = f"00-{'a' * 32}-{'b' * 16}-01"
+    use_broker("memory://")
+    monkeypatch.setattr(broker, "send", lambda url, message: sent.append(message))
+    with project.tracer.start_as_current_span("request"):
+        publish("orders.paid", {}, headers={"traceparent": traceparent})
+
+    run_jobs()
+
+    assert [message.headers["traceparent"] for message in sent] == [traceparent]
+
+
 def test_spans_follow_the_messaging_conventions(project):
     tasks.refuse_order.enqueue(7)
     run_jobs()

@@ -333,6 +333,12 @@ class TestCommand:
             ["ok", "jobs"],
         ]
 
+    def test_messages_are_in_english_whatever_the_projects_language(self, run_command, settings):
+        settings.LANGUAGE_CODE = "de"
+        assert "No workers are running" not in run_checks()["workers"].message
+
+        assert "No workers are running" in run_command()[1]
+
     def test_json_output(self, run_command):
         register_fake_worker(named=["default"])
 

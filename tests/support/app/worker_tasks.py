@@ -375,6 +375,13 @@ def _wait_for(key):
         cursor.execute("SELECT pg_advisory_xact_lock_shared(%s)", [key])
 
 
+@task
+def list_inherited_descriptors():
+    """Return the descriptors of a program that inherits all it can, as one started by ``os.system()`` does."""
+    listed = subprocess.run(["sh", "-c", "ls /proc/$$/fd; true"], close_fds=False, stdout=subprocess.PIPE, check=True)
+    return sorted(map(int, listed.stdout.split()))
+
+
 def _trace_id():
     carrier = {}
     propagate.inject(carrier)
