@@ -8,12 +8,14 @@ its children's claims, so it checks their owner instead.
 Nothing here waits for a row lock. The next renewal or recovery handles a skipped row.
 """
 
-from collections.abc import Iterable, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
 from django_pgqueue.core import backoff
 from django_pgqueue.core.errors import get_class_path
 from django_pgqueue.core.outcomes import Claim
+from django_pgqueue.core.queues import worker_name_from_owner
 from django_pgqueue.core.states import AttemptOutcome
 from django_pgqueue.exceptions import ClaimExpired
 
@@ -23,7 +25,11 @@ from .fence import FENCE, TOKEN, fences
 from .finalize import MAX_LAST_ERROR_CHARS
 from .notifications import notify_queues_sql
 
-EXPIRED_TEXT = "The lease expired: the worker was killed, stalled, or lost its database connection."
+EXPIRED_TEXT = (
+    "The lease expired: the worker was killed, stalled, or lost its database connection. A worker is often killed for "
+    "lack of memory, and another of its jobs may be the cause."
+)
+SEARCHED_ATTEMPTS = 20_000  # The newest attempts, among which those of a crash are looked up. No index has the worker.
 
 RENEW_SQL = f"""
 WITH held AS MATERIALIZED (
@@ -110,6 +116,37 @@ SELECT count(*)
    -- A pooler keeps sessions open under the name of their last client. A session that has been idle this long is no
    -- longer running a statement of the dead process.
    AND (%(are_pooled)s::bool AND state = 'idle' AND state_change < clock_timestamp() - interval '0.5 s') IS NOT TRUE
+"""
+
+# The attempts that ended with the given processes. Recovery can be split, because leases expire at different times,
+# rows are locked, and batches are limited. So some attempts may be recorded already, and others are recovered later.
+LOST_TOGETHER_SQL = """
+WITH lost AS (
+    SELECT worker AS owner, job_id, attempt, started_at, ended_at
+      FROM django_pgqueue_jobattempt
+     WHERE id > (SELECT max(id) - %(searched)s FROM django_pgqueue_jobattempt)
+       AND outcome = %(outcome)s
+       AND worker ^@ ANY(%(processes)s::text[])
+       -- A worker that was only stalled can lose its leases again.
+       AND ended_at > (SELECT min(claimed_at) FROM django_pgqueue_job WHERE id = ANY(%(ids)s::bigint[]))
+     UNION ALL
+    SELECT claimed_by, id, attempts, claimed_at, statement_timestamp()
+      FROM django_pgqueue_job
+     WHERE status = 'running'
+       AND claimed_by ^@ ANY(%(processes)s::text[])
+)
+SELECT owner, job_id, attempt,
+       (SELECT max_attempts FROM django_pgqueue_job WHERE id = lost.job_id) - attempt,
+       date_part('epoch', started_at), date_part('epoch', ended_at),
+       (
+           SELECT count(*) > 0
+             FROM django_pgqueue_jobattempt AS earlier
+            WHERE earlier.job_id = lost.job_id
+              AND earlier.attempt < lost.attempt
+              AND earlier.outcome IN ('crashed', 'lost')
+       )
+  FROM lost
+ ORDER BY ended_at
 """
 
 RECOVER_SQL = f"""
@@ -247,6 +284,47 @@ def count_backends(connection: Connection, application_name: str, *, are_pooled:
     return fetch(connection, COUNT_BACKENDS_SQL, parameters)[0][0]
 
 
+def delays_after_loss(
+    connection: Connection,
+    jobs: Sequence[Running],
+    constant_delay: float | None,
+    outcome: AttemptOutcome,
+    process_of: Callable[[str], str],
+) -> list[float]:
+    """
+    Return the retry delays of *jobs*, whose attempts were lost with their processes; see `backoff.take_turns`.
+
+    The attempts will be recorded with *outcome*. *process_of* returns the start of an owner's name that identifies the
+    process that died: a child or a whole worker.
+    """
+    turns: dict[int, float] = {}
+    if retries := [job for job in jobs if job.attempts > 1 and job.has_attempts_left]:
+        for lost in _lost_together(connection, retries, outcome, process_of):
+            turns |= backoff.take_turns(constant_delay, lost)
+    return [turns.get(job.id, backoff.delay_after_loss(constant_delay, job.attempts)) for job in jobs]
+
+
+def _lost_together(
+    connection: Connection, jobs: Sequence[Running], outcome: AttemptOutcome, process_of: Callable[[str], str]
+) -> list[list[backoff.LostAttempt]]:
+    """Return the attempts that each process of *jobs* has lost."""
+    processes = {process_of(job.claimed_by) for job in jobs}
+    parameters = {
+        "ids": [job.id for job in jobs],
+        "processes": list(processes),
+        "outcome": outcome.value,
+        "searched": SEARCHED_ATTEMPTS,
+    }
+    lost: dict[str, dict[int, backoff.LostAttempt]] = defaultdict(dict)
+    noticed_at: dict[str, float] = {}  # Durations end at the first recovery, so that later ones get the same turns.
+    rows = fetch(connection, LOST_TOGETHER_SQL, parameters)
+    for owner, job_id, number, left, started_at, ended_at, is_repeat in rows:
+        process = process_of(owner)
+        seconds = max(noticed_at.setdefault(process, ended_at) - started_at, 0.0)
+        lost[process][job_id] = backoff.LostAttempt(job_id, number, left, seconds, is_repeat)
+    return [list(lost[process].values()) for process in processes]
+
+
 def recover(
     connection: Connection,
     jobs: Sequence[Running],
@@ -278,7 +356,7 @@ def recover_lost(
     """
     Recover *jobs*, which this transaction has locked because their leases expired.
 
-    They are retried after *constant_delay* seconds, or after the default backoff.
+    They are retried after *constant_delay* seconds, or after the default backoff, unless they take turns.
     """
-    delays = [backoff.delay_after_loss(constant_delay, job.attempts) for job in jobs]
+    delays = delays_after_loss(connection, jobs, constant_delay, AttemptOutcome.LOST, worker_name_from_owner)
     return recover(connection, jobs, delays, AttemptOutcome.LOST, get_class_path(ClaimExpired), EXPIRED_TEXT)

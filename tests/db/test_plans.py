@@ -506,6 +506,12 @@ def test_the_jobs_of_an_owner_are_read_off_the_index_of_running_jobs(table):
     check(table, leases.OWNED_SQL, parameters, job=[RUNNING], buffers=5_000)
 
 
+def test_the_attempts_of_a_crash_are_found_without_reading_finished_jobs(table):
+    parameters = {"ids": [1, 2], "processes": ["host:2"], "outcome": "lost", "searched": 100}
+    for plan in table.plans(leases.LOST_TOGETHER_SQL, parameters):
+        assert "Seq Scan" not in {node["Node Type"] for node in plan.nodes}, plan
+
+
 @pytest.mark.parametrize("count", [1, 50, 500])
 def test_a_recovery_finds_its_rows_by_the_primary_key_without_a_join(table, count):
     values = {**values_for(table, count), "summary": "summary"}

@@ -1,0 +1,231 @@
+"""Recovery separates the jobs that keep dying together, and says what may have killed them."""
+
+import time
+from datetime import timedelta
+
+import pytest
+from django.db import connection, transaction
+from django.db.models import F, Q
+from django.db.models.functions import Now
+
+from django_pgqueue.core.outcomes import Claim
+from django_pgqueue.db import leases
+from django_pgqueue.models import Job, JobAttempt
+from django_pgqueue.worker.ipc.claim_table import ClaimState
+from django_pgqueue.worker.maintenance import recovery
+from django_pgqueue.worker.maintenance.heartbeat import Heartbeat
+from django_pgqueue.worker.maintenance.recovery import DeadChild, DeadChildren, DeadWorkers
+from django_pgqueue.worker.quarantine import Quarantine
+from tests.support.app.crash_tasks import outlast, run_out_of_memory
+from tests.support.helpers import (
+    claim_jobs,
+    enqueue_jobs,
+    expire_lease,
+    row,
+    second_connection,
+    sql,
+    wait_until,
+    worker_config,
+)
+from tests.support.workers import RECOVERING, expire_leases
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+WORKER = "host:1:aa"
+CHILD = f"{WORKER}:2:bb"
+RAN_SECONDS = 200
+TURN_SECONDS = 305
+IS_DUE = Q(status="pending", available_at__lte=Now())
+
+
+def run_jobs(count, owner=f"{CHILD}/1", attempt=2):
+    """Return the claims of new jobs that have been running their *attempt* for RAN_SECONDS."""
+    ids = enqueue_jobs(count)
+    claims = claim_jobs(count, owner)
+    Job.objects.filter(pk__in=ids).update(attempts=attempt, claimed_at=Now() - timedelta(seconds=RAN_SECONDS))
+    return [Claim(*claim) for claim in sorted(claims)]  # without their tokens, which have changed
+
+
+def recover_expired(claims):
+    for claim in claims:
+        expire_lease(claim.job_id)
+    with transaction.atomic():
+        leases.recover_lost(connection, leases.lock_expired(connection, 5_000), constant_delay=0.0)
+
+
+def recover_child(session, claims, cause="SIGKILL", slots=4):
+    config = worker_config(constant_delay=0.0, concurrency=slots)
+    held = [ClaimState(claim, started=True) for claim in claims]
+    child = DeadChild(CHILD, "pgqueue child bb", held, cause, time.monotonic(), blames_tasks=True)
+    DeadChildren(config, session, Quarantine("recovered"), list).recover(child)
+
+
+def delays(claims):
+    jobs = Job.objects.filter(pk__in=[claim.job_id for claim in claims], status="pending").order_by("pk")
+    return [delay_of(job) for job in jobs]
+
+
+def delay_of(job):
+    return (job.available_at - JobAttempt.objects.filter(job=job).latest("pk").ended_at).total_seconds()
+
+
+def turns(claims):
+    return [round(delay / TURN_SECONDS) for delay in delays(claims)]
+
+
+@pytest.mark.parametrize(("attempt", "expected"), [(1, [0, 0, 0, 0]), (2, [0, 1, 2, 3]), (3, [3, 2, 1, 0])])
+@pytest.mark.parametrize("dead", ["child", "worker"])
+def test_jobs_take_turns_from_their_second_attempt_on(session, dead, attempt, expected):
+    claims = run_jobs(4, attempt=attempt)
+
+    if dead == "child":
+        recover_child(session, claims)
+    else:
+        recover_expired(claims)
+
+    assert turns(claims) == expected
+
+
+def test_turns_are_the_same_if_leases_expire_one_by_one():
+    claims = run_jobs(4)
+
+    for index in (2, 0, 3, 1):
+        recover_expired([claims[index]])
+        # A minute passes.
+        Job.objects.update(claimed_at=F("claimed_at") - timedelta(minutes=1))
+        Job.objects.update(available_at=F("available_at") - timedelta(minutes=1))
+        JobAttempt.objects.update(**{name: F(name) - timedelta(minutes=1) for name in ("started_at", "ended_at")})
+
+    assert turns(claims) == [0, 1, 2, 3]
+
+
+def test_turns_are_the_same_if_a_row_is_locked_at_first(session):
+    claims = run_jobs(4)
+    with second_connection() as other:
+        sql(other, "BEGIN")
+        sql(other, "SELECT 1 FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [claims[1].job_id])
+        recover_child(session, claims)
+        sql(other, "ROLLBACK")
+
+    recover_child(session, claims)
+
+    assert turns(claims) == [0, 1, 2, 3]
+
+
+def test_the_jobs_of_all_children_of_a_worker_take_turns_but_not_with_those_of_another():
+    ours = run_jobs(2) + run_jobs(2, f"{WORKER}:3:cc/1")
+    others = run_jobs(2, f"{WORKER}a:2:bb/1")
+
+    recover_expired(ours + others)
+
+    assert (turns(ours), turns(others)) == ([0, 1, 2, 3], [0, 1])
+
+
+def test_the_jobs_of_a_dead_child_do_not_wait_for_those_of_a_live_one(session):
+    run_jobs(2, f"{WORKER}:3:cc/1")
+    claims = run_jobs(2)
+
+    recover_child(session, claims)
+
+    assert turns(claims) == [0, 1]
+
+
+@pytest.mark.parametrize("change", [{"outcome": "error"}, {"ended_at": Now() - timedelta(hours=1)}])
+def test_jobs_do_not_wait_for_those_that_ended_otherwise_or_earlier(change):
+    recover_expired(run_jobs(2))
+    JobAttempt.objects.update(**change)
+    Job.objects.update(available_at=Now() + timedelta(days=1))
+    claims = run_jobs(2)
+
+    recover_expired(claims)
+
+    assert turns(claims) == [0, 1]
+
+
+@pytest.mark.parametrize(("earlier_outcome", "expected"), [("lost", [0, 2]), ("crashed", [0, 2]), ("error", [0, 0])])
+def test_jobs_on_different_attempts_take_turns_if_they_were_lost_before(earlier_outcome, expected):
+    claims = run_jobs(1, attempt=1) + run_jobs(1, attempt=1)
+    recover_expired(claims)
+    JobAttempt.objects.update(outcome=earlier_outcome, worker="another")
+    claims = sorted(claim_jobs(2, f"{CHILD}/1"))
+    Job.objects.update(claimed_at=Now() - timedelta(seconds=RAN_SECONDS))
+    Job.objects.filter(pk=claims[1].job_id).update(attempts=3)
+
+    recover_expired(claims)
+
+    assert turns(claims) == expected
+
+
+def test_more_jobs_than_a_batch_are_spread_over_an_hour():
+    claims = run_jobs(61)
+    Job.objects.update(lease_until=Now() - timedelta(seconds=1))
+
+    while Job.objects.recover(limit=25):
+        pass
+
+    assert [round(delay / 60) for delay in delays(claims)] == list(range(1, 62))
+
+
+# ---- messages
+
+
+@pytest.mark.parametrize(
+    ("cause", "slots", "hints"),
+    [("SIGKILL", 4, ["memory", "Another job"]), ("SIGKILL", 1, ["memory"]), ("SIGSEGV", 4, ["Another job"])],
+)
+def test_the_error_of_a_crash_suggests_the_likely_causes(session, cause, slots, hints):
+    recover_child(session, run_jobs(1), cause, slots)
+
+    assert [hint for hint in ("memory", "Another job") if hint in JobAttempt.objects.get().message] == hints
+
+
+@pytest.mark.parametrize("dead", ["child", "worker"])
+def test_only_the_log_names_the_jobs_that_died_together(session, caplog, monkeypatch, dead):
+    monkeypatch.setattr(recovery, "CONFIRM_SECONDS", 0.0)
+    monkeypatch.setattr(recovery, "MAX_LISTED_JOBS", 2)
+    first, second, _ = claims = run_jobs(3)
+    path = Job.objects.first().task_path
+
+    if dead == "child":
+        recover_child(session, claims)
+    else:
+        for claim in claims:
+            expire_lease(claim.job_id)
+        heartbeat = Heartbeat(worker_config(), session, children=list)
+        DeadWorkers(worker_config(), session, heartbeat, Quarantine("recovered"), list).recover()
+
+    assert f": {first.job_id} ({path}), {second.job_id} ({path}) and 1 others." in caplog.text
+    assert [path in attempt.message for attempt in JobAttempt.objects.all()] == [False] * 3
+
+
+# ---- real workers
+
+
+@pytest.mark.parametrize("kills_worker", [False, True], ids=["child", "worker"])
+def test_a_job_that_kills_its_process_is_the_only_one_to_fail(start_worker, kills_worker):
+    """The others can't finish before the culprit has failed. The test makes retries due by a clock of its own."""
+    environment = {**RECOVERING, "BACKOFF": "86400", "POLL_SECONDS": "0.1"}
+    with transaction.atomic():
+        before = outlast.enqueue()
+        culprit = int(run_out_of_memory.enqueue(kills_worker=kills_worker).id)
+        after = [outlast.enqueue(), outlast.enqueue()]
+    worker = start_worker(**environment)
+    now, due_at, started = 0.0, {}, [culprit]
+
+    while started:
+        if culprit in started:
+            if kills_worker:
+                worker.wait()
+                expire_leases()
+                worker = start_worker(**environment)
+            wait_until(lambda: not Job.objects.filter(IS_DUE | Q(status="running")).exists(), "the recovery")
+        wait_until(lambda: not Job.objects.filter(IS_DUE).exists(), "the retries to start")
+        for job in Job.objects.filter(status="pending"):
+            due_at.setdefault(job.pk, now + delay_of(job))
+        now = min(due_at.values(), default=now)
+        started = [job_id for job_id, at in due_at.items() if at < now + 1]
+        due_at = {job_id: at for job_id, at in due_at.items() if job_id not in started}
+        Job.objects.filter(pk__in=started).update(available_at=Now())
+
+    wait_until(lambda: not Job.objects.filter(status__in=["pending", "running"]).exists())
+    assert [row(int(each.id), "status") for each in (before, *after)] == [("done",)] * 3
