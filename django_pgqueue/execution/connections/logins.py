@@ -52,7 +52,8 @@ def log_in(driver: ModuleType, request: SessionRequest, reuse: Reuse) -> Any:
     opened_at = clock.now()
     parameters = silent_failures.with_connect_timeout(request.parameters)
     address = Address.of(parameters)
-    if address in _poolers and str(parameters.get("application_name")).startswith(TASK_SESSION):
+    is_known_pooler = address in _poolers
+    if is_known_pooler and str(parameters.get("application_name")).startswith(TASK_SESSION):
         parameters = {**parameters, "application_name": None}  # See `db.client.connection.POOLED_SQL`.
     try:
         connection = driver.connect(**parameters)
@@ -60,7 +61,10 @@ def log_in(driver: ModuleType, request: SessionRequest, reuse: Reuse) -> Any:
         setattr(error, _ADDRESS, address)
         raise
     try:
-        if reason := _attach_session(connection, request, reuse, opened_at):
+        keepalives_sql = silent_failures.watch(connection.pgconn, request.alias)
+        # The probe also takes our name back, so it is needed even if another login has found the pooler meanwhile.
+        session_class = PoolerSession if is_known_pooler else _session_class(connection, address, keepalives_sql)
+        if reason := _attach_session(connection, session_class, request, reuse, opened_at, keepalives_sql):
             explain(request.alias, reason)
     except BaseException:
         connection.close()
@@ -68,10 +72,15 @@ def log_in(driver: ModuleType, request: SessionRequest, reuse: Reuse) -> Any:
     return connection
 
 
-def _attach_session(connection: Any, request: SessionRequest, reuse: Reuse, opened_at: float) -> str:
+def _attach_session(
+    connection: Any,
+    session_class: type[TaskSession] | None,
+    request: SessionRequest,
+    reuse: Reuse,
+    opened_at: float,
+    keepalives_sql: str,
+) -> str:
     """Give a new *connection* the session that suits it, if any. Return why it will be closed after its job, or ""."""
-    keepalives_sql = silent_failures.watch(connection.pgconn, request.alias)
-    session_class = _session_class(connection, Address.of(request.parameters), keepalives_sql)
     if request.has_own_pool:
         return "its backend has a pool of its own, which resets no sessions." if reuse is not Reuse.NEVER else ""
     if reuse is Reuse.NEVER:
@@ -98,11 +107,10 @@ def _attach_session(connection: Any, request: SessionRequest, reuse: Reuse, open
 
 def _session_class(connection: psycopg.Connection[Any], address: Address, if_direct: str) -> type[TaskSession] | None:
     """Return the class for the session of a new *connection*, or ``None`` if a pooler can't be detected."""
-    if address not in _poolers:
-        with _probing(connection):
-            if not is_pooled(connection, if_direct):
-                return TaskSession
-            _poolers.add(address)
+    with _probing(connection):
+        if not is_pooled(connection, if_direct):
+            return TaskSession
+        _poolers.add(address)
     return PoolerSession if address in _poolers else None
 
 
