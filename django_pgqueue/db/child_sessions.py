@@ -1,11 +1,14 @@
 """
-Find and end the sessions that a worker's child has left open, so that their locks are released.
+Find the sessions that a worker's child has left open, so that they can be ended and their locks released.
 
 A session belongs to a child if it has the child's random token in its ``application_name``, and the same login role.
 """
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
+from datetime import datetime
 from typing import NamedTuple
+
+from psycopg import sql
 
 from .base import Connection, as_login_role, fetch
 from .monitoring.locks import TASK_SESSION, task_session
@@ -36,26 +39,28 @@ SELECT DISTINCT claimed_by
 
 # A COMMIT, and any statement of a control loop, ends by itself. Its outcome would otherwise be lost.
 SESSIONS_SQL = f"""
-SELECT pid,
+SELECT pid, query_start, datname,
        query_start < clock_timestamp() - make_interval(secs => %(unused_seconds)s::float8)
            AND (state <> 'active' OR (starts_with(application_name, '{TASK_SESSION}') AND query <> 'COMMIT'))
   FROM pg_stat_activity
  WHERE application_name = ANY(%(names)s::text[])
    AND usename = session_user
    AND query_start IS NOT NULL
-   AND (%(is_dead)s::bool
-        OR datname = current_database()
-           AND (state <> 'idle' OR pid IN (SELECT pid FROM pg_locks WHERE locktype = 'advisory')))
 """
 
-TERMINATE_SQL = "SELECT pg_terminate_backend(pid) FROM unnest(%(pids)s::int[]) AS pid"
+LOCKING_SESSIONS_SQL = f"""{SESSIONS_SQL}
+   AND datname = current_database()
+   AND (state <> 'idle' OR pid IN (SELECT pid FROM pg_locks WHERE locktype = 'advisory'))
+"""
 
 
-class Ended(NamedTuple):
-    """How many sessions were *ended*, and how many were *spared* for now."""
+class ChildSession(NamedTuple):
+    """A session that *may_end* if its client has been silent for long enough, and it isn't recording an outcome."""
 
-    ended: int = 0
-    spared: int = 0
+    pid: int
+    query_start: datetime
+    database: str
+    may_end: bool
 
 
 def names_with_running_jobs(connection: Connection) -> set[str]:
@@ -67,19 +72,30 @@ def _names(connection: Connection, owners_sql: str) -> set[str]:
     return {task_session(claimed_by) for (claimed_by,) in fetch(connection, owners_sql, {}) if claimed_by}
 
 
-def end(connection: Connection, names: Collection[str], unused_seconds: float, *, is_dead: bool) -> Ended:
-    """
-    In a transaction, end the sessions with these *names* whose client has sent nothing for *unused_seconds*.
-
-    Unless the child *is_dead* for certain, only those are ended that are in this database and may hold a lock, and
-    none if it has a lease in any schema.
-    """
-    left = set(names)
+def names_with_leases(connection: Connection) -> set[str]:
+    """In a transaction, return the names of the task sessions of all children that have a lease in any schema."""
     with as_login_role(connection):
-        for (table,) in [] if is_dead else fetch(connection, TABLES_SQL, {}):
-            left -= _names(connection, LIVE_OWNERS_SQL.format(table=table.replace("%", "%%")))
-        parameters = {"names": list(left), "unused_seconds": unused_seconds, "is_dead": is_dead}
-        sessions = fetch(connection, SESSIONS_SQL, parameters)
-        if pids := [pid for pid, may_end in sessions if may_end]:
-            fetch(connection, TERMINATE_SQL, {"pids": pids})
-    return Ended(len(pids), len(sessions) - len(pids))
+        tables = [table.replace("%", "%%") for (table,) in fetch(connection, TABLES_SQL, {})]
+        return {name for table in tables for name in _names(connection, LIVE_OWNERS_SQL.format(table=table))}
+
+
+def find_all(connection: Connection, names: Collection[str], unused_seconds: float) -> list[ChildSession]:
+    """In a transaction, return the sessions with these *names*. They may end after *unused_seconds* of silence."""
+    return _find(connection, SESSIONS_SQL, names, unused_seconds)
+
+
+def find_locking(connection: Connection, names: Collection[str], unused_seconds: float) -> list[ChildSession]:
+    """Like `find_all`, but return only the sessions that are in this database and may hold a lock."""
+    return _find(connection, LOCKING_SESSIONS_SQL, names, unused_seconds)
+
+
+def _find(connection: Connection, statement: str, names: Collection[str], unused_seconds: float) -> list[ChildSession]:
+    with as_login_role(connection):
+        rows = fetch(connection, statement, {"names": list(names), "unused_seconds": unused_seconds})
+    return [ChildSession(*row) for row in rows]
+
+
+def unused_since_found(sessions: Iterable[ChildSession]) -> sql.Composable:
+    """Return a condition on ``pg_stat_activity`` for those of the *sessions* that have begun no further statement."""
+    pairs = (sql.SQL("({}, {})").format(each.pid, each.query_start) for each in sessions)
+    return sql.SQL("(pid, query_start) IN (VALUES {})").format(sql.SQL(", ").join(pairs))

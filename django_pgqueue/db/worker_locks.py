@@ -4,8 +4,11 @@ from collections.abc import Sequence
 from datetime import datetime
 from typing import Any, NamedTuple
 
+from psycopg.sql import SQL
+
 from .base import Connection, execute, fetch
-from .client import keepalives
+from .client import keepalives, termination
+from .client.connection import WatchedConnection
 from .notifications import HANDOVER_CHANNEL, KEY, TABLE
 
 KEYS_SQL = f"""
@@ -46,17 +49,13 @@ SELECT pg_advisory_unlock_all(), CASE WHEN %(hand_over)s::bool THEN pg_notify(%(
 """
 
 IDENTITY_SQL = """
-SELECT pid, backend_start
+SELECT pid, backend_start, application_name
   FROM pg_stat_activity
  WHERE pid = pg_backend_pid()
 """
 
-TERMINATE_SQL = """
-SELECT pg_terminate_backend(pid, 1000)
-  FROM pg_stat_activity
- WHERE pid = %(pid)s
-   AND backend_start = %(backend_start)s
-"""
+# The name tells whether a pooler has given the session to another client since.
+IS_SAME_SESSION_SQL = "(pid, backend_start, application_name) = ({}, {}, {})"
 
 MAY_CANCEL_SQL = "SELECT has_function_privilege(session_user, 'pg_cancel_backend(int)', 'EXECUTE')"
 CANCEL_SQL = """
@@ -65,6 +64,14 @@ SELECT pg_cancel_backend(pid)
  WHERE pid = %(pid)s
    AND backend_start = %(backend_start)s
 """
+
+
+class Identity(NamedTuple):
+    """Identifies a session on the server, even after its pid has been reused."""
+
+    pid: int
+    backend_start: datetime
+    application_name: str
 
 
 class LockResult(NamedTuple):
@@ -84,11 +91,11 @@ def resolve_keys(connection: Connection, queue_names: Sequence[str]) -> list[int
     return [key for (key,) in fetch(connection, KEYS_SQL, {"queue_names": list(queue_names)})]
 
 
-def prepare(connection: Connection) -> tuple[int, datetime]:
+def prepare(connection: Connection) -> Identity:
     """Enable the server's TCP keepalives for this session, and return its identity for `end_session`."""
     execute(connection, keepalives.WORKER_SQL)  # A session behind a pooler doesn't have them yet.
-    [(pid, backend_start)] = _fetch_as_login_role(connection, IDENTITY_SQL, {})
-    return pid, backend_start
+    [row] = _fetch_as_login_role(connection, IDENTITY_SQL, {})
+    return Identity(*row)
 
 
 def _fetch_as_login_role(connection: Connection, sql: str, parameters: dict[str, Any]) -> list[tuple]:
@@ -105,10 +112,10 @@ def table_of(connection: Connection) -> int:
     return table
 
 
-def end_session(connection: Connection, session: tuple[int, datetime]) -> None:
-    """Terminate *session*, as returned by `prepare`, if it still exists. This releases its locks."""
-    pid, backend_start = session
-    _fetch_as_login_role(connection, TERMINATE_SQL, {"pid": pid, "backend_start": backend_start})
+def end_session(connection: WatchedConnection, session: Identity) -> None:
+    """Terminate *session*, as returned by `prepare`, if it still exists and that is safe. This releases its locks."""
+    condition = SQL(IS_SAME_SESSION_SQL).format(*session)
+    termination.terminate(connection, condition, connection.response_timeout, wait_milliseconds=1_000)
 
 
 def wait_sql(connection: Connection) -> str:
@@ -117,12 +124,11 @@ def wait_sql(connection: Connection) -> str:
     return f"{_QUIET_LOCK_SQL if may_catch else _LOCK_SQL}; {_GRANTED_SQL}"
 
 
-def cancel_wait(connection: Connection, session: tuple[int, datetime]) -> None:
+def cancel_wait(connection: Connection, session: Identity) -> None:
     """Cancel the current statement of *session*, as returned by `prepare`, if the role may do that."""
-    pid, backend_start = session
     [(may_cancel,)] = fetch(connection, MAY_CANCEL_SQL, {})
     if may_cancel:
-        _fetch_as_login_role(connection, CANCEL_SQL, {"pid": pid, "backend_start": backend_start})
+        _fetch_as_login_role(connection, CANCEL_SQL, {"pid": session.pid, "backend_start": session.backend_start})
 
 
 def try_locks(connection: Connection, leads: bool, lead_key: int, keys: Sequence[int]) -> LockResult:

@@ -23,6 +23,7 @@ from psycopg import sql
 
 from django_pgqueue.core.errors import exception_chain
 from django_pgqueue.core.system import duplicate_socket
+from django_pgqueue.db.client import termination
 from django_pgqueue.exceptions import Interruption
 
 from .connections.pooling_backends import driver_connection
@@ -33,13 +34,7 @@ logger = logging.getLogger("django_pgqueue")
 CANCEL_SECONDS = 2.0  # If cancelling takes longer, the session is terminated instead.
 
 # The process id may be another client's: a pooler invents the one that it reports, and a failover changes the server.
-TERMINATE_SQL = """
-SELECT pg_terminate_backend(pid)
-  FROM pg_stat_activity
- WHERE pid = {process_id}
-   AND application_name = {application_name}
-   AND pg_backend_pid() = {own_process_id}
-"""
+IS_OUR_SESSION_SQL = "pid = {process_id} AND application_name = {name} AND pg_backend_pid() = {own_process_id}"
 
 _error_hooks: WeakKeyDictionary[threading.Thread, Callable[[], None]] = WeakKeyDictionary()
 
@@ -203,7 +198,8 @@ def _terminate_session(wrapper: BaseDatabaseWrapper, raw: psycopg.Connection) ->
             copy.shutdown(socket.SHUT_RDWR)
     parameters = {**wrapper.get_connection_params(), "connect_timeout": CANCEL_SECONDS, "application_name": None}
     with closing(psycopg.connect(**parameters)) as other:
-        statement = sql.SQL(TERMINATE_SQL).format(
-            process_id=process_id, application_name=application_name, own_process_id=other.info.backend_pid
+        is_ours = sql.SQL(IS_OUR_SESSION_SQL).format(
+            process_id=process_id, name=application_name, own_process_id=other.info.backend_pid
         )
-        other.pgconn.send_query(statement.as_bytes(other))  # Don't wait for the result.
+        with suppress(psycopg.Error):  # A full pooler doesn't respond, for example. The thread goes on either way.
+            termination.terminate(other, is_ours, CANCEL_SECONDS)

@@ -2,17 +2,22 @@
 
 import logging
 from contextlib import closing, contextmanager
+from types import SimpleNamespace
 from urllib.parse import urlsplit
 
 import psycopg
 import pytest
 from django.db import connection, connections
+from psycopg.conninfo import conninfo_to_dict
 
 from django_pgqueue import once
+from django_pgqueue.core.conf import Reuse
+from django_pgqueue.db import worker_locks
 from django_pgqueue.db.client.connection import Session
 from django_pgqueue.db.client.poolers import share_server_sessions
 from django_pgqueue.execution import query_cancel
-from django_pgqueue.execution.connections import session_pool
+from django_pgqueue.execution.connections import logins, session_pool
+from django_pgqueue.execution.connections.sessions import SessionRequest
 from django_pgqueue.models import Job
 from django_pgqueue.monitoring import doctor
 from django_pgqueue.worker.supervisor.listener import Listener
@@ -115,6 +120,35 @@ def test_in_transaction_mode_no_transaction_outlives_its_job(connect_tasks_throu
         before, _, after = run_jobs_of_a_slot(state, LEFT["a transaction"], state)
 
     assert after == before
+
+
+def test_logins_that_overlap_leave_no_name_that_recovery_would_look_for(connect_tasks_through):
+    """The other login finds the pooler while this one is under way."""
+    with pgbouncer("transaction", pool_size=1) as url, client(url) as web:
+        parameters = {**conninfo_to_dict(url), "application_name": "pgqueue task abc", "autocommit": True}
+        request = SessionRequest(None, parameters)
+
+        def connect_slowly(**parameters):
+            logins.log_in(psycopg, request, Reuse.NEVER).close()
+            return psycopg.connect(**parameters)
+
+        with logins.log_in(SimpleNamespace(connect=connect_slowly), request, Reuse.NEVER) as task:
+            task.execute("SELECT 1")
+
+        assert sql(web, "SHOW application_name") == [("",)]
+
+
+def test_a_listeners_old_session_is_not_ended_once_another_client_has_it():
+    with pgbouncer("session", pool_size=1) as url, closing(Session("default", "pgqueue listener")) as later:
+        with alias_through(url), closing(Session("pooled", "pgqueue listener")) as lost:
+            lost.identify()
+            identity = worker_locks.prepare(lost.connection)
+        with client(url) as web:
+            assert sql(web, "SELECT pg_backend_pid()") == [(identity.pid,)]
+
+            worker_locks.end_session(later.connection, identity)
+
+            assert sql(web, "SELECT pg_backend_pid()") == [(identity.pid,)]
 
 
 def test_assumed_role_applies_only_to_the_workers_transactions():

@@ -17,6 +17,7 @@ import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
+from unittest import mock
 
 import psycopg
 from django.db import connections
@@ -409,6 +410,13 @@ def database_alias(name: str, **options: Any) -> Iterator[Any]:
     finally:
         connection.close()
         del connections[name]
+
+
+@contextmanager
+def configured_alias(name: str, **options: Any) -> Iterator[Any]:
+    """Like `database_alias`, but code that goes through all of DATABASES finds it too."""
+    with database_alias(name, **options) as added, mock.patch.dict(connections.settings, {name: added.settings_dict}):
+        yield added
 
 
 SHIPPED_MIDDLEWARE = ["django_pgqueue.middleware.LanguageMiddleware", "django_pgqueue.middleware.TimeZoneMiddleware"]

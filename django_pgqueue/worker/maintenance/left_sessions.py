@@ -8,12 +8,14 @@ Sessions that can't be ended here are left to the server's keepalives; see `db.c
 """
 
 import logging
-from collections.abc import Collection, Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 
 import psycopg
 
 from django_pgqueue.db import child_sessions
-from django_pgqueue.db.child_sessions import Ended
+from django_pgqueue.db.child_sessions import ChildSession
+from django_pgqueue.db.client import termination
 from django_pgqueue.db.leases import Running
 from django_pgqueue.db.monitoring.locks import task_session
 
@@ -26,8 +28,13 @@ LAST_STATEMENT_SECONDS = 1.0  # A dead child's last statement may be recording a
 
 def end_after_death(session: MaintenanceSession, owner: str, application_name: str) -> bool:
     """End the sessions of this worker's dead child *owner*. Return whether that is complete."""
-    names = [task_session(owner), application_name]
-    return not _end(session, names, LAST_STATEMENT_SECONDS, is_dead=True).spared
+    if not session.connection.is_direct:  # A pooler may have given those sessions to other clients.
+        return True
+    with _logging_refusals():
+        with session.transaction() as connection:
+            found = child_sessions.find_all(connection, [task_session(owner), application_name], LAST_STATEMENT_SECONDS)
+        return _end(session, found)
+    return True
 
 
 def end_after_expiry(session: MaintenanceSession, recovered: Sequence[Running], expired_seconds: float) -> None:
@@ -38,30 +45,50 @@ def end_after_expiry(session: MaintenanceSession, recovered: Sequence[Running], 
     the expiry, perhaps for a new job. So is one without locks, which a callback of a finished job may still need. Other
     databases are left alone because this one may be a copy, whose rows name the live children of the original.
     """
+    if not session.connection.is_direct:
+        return
     with session.single() as connection:
         names = {task_session(job.claimed_by) for job in recovered} - child_sessions.names_with_running_jobs(connection)
-    if names:
-        _end(session, names, expired_seconds, is_dead=False)
-
-
-def _end(session: MaintenanceSession, names: Collection[str], unused_seconds: float, *, is_dead: bool) -> Ended:
-    if not session.connection.is_direct:  # A pooler may have given those sessions to other clients.
-        return Ended()
-    try:
+    if not names:
+        return
+    with _logging_refusals():
         with session.transaction() as connection:
-            result = child_sessions.end(connection, names, unused_seconds, is_dead=is_dead)
+            names -= child_sessions.names_with_leases(connection)
+            found = child_sessions.find_locking(connection, names, expired_seconds)
+        _end(session, found)
+
+
+def _end(session: MaintenanceSession, found: Sequence[ChildSession]) -> bool:
+    """End those of the sessions that may end now. Return whether none is left for a later try."""
+    if not (ending := [each for each in found if each.may_end]):
+        return not found
+    connection = session.connection
+    result = termination.terminate(
+        connection,
+        child_sessions.unused_since_found(ending),
+        connection.response_timeout,
+        other_aliases=termination.other_aliases(connection.alias, {each.database for each in ending}),
+    )
+    if isinstance(result, termination.Spared):
+        logger.warning("The sessions of a dead child may still hold locks. They were not ended, because %s.", *result)
+        return True
+    if result:
+        logger.info("Ended %d session(s) that a dead or unresponsive child had left open.", result)
+    return result == len(found)
+
+
+@contextmanager
+def _logging_refusals() -> Iterator[None]:
+    """End the block with a warning if the server refuses a statement. The jobs have been recovered anyway."""
+    try:
+        yield
     except psycopg.errors.InsufficientPrivilege:
         logger.warning(
             "The sessions of a dead child may still hold locks. To let workers end them, grant this role EXECUTE on "
             "pg_terminate_backend()."
         )
-        return Ended()
     except psycopg.Error as error:  # Another schema's table may be locked, for example.
         if error.sqlstate is None:
             raise
         text = "The sessions of a dead child may still hold locks, because checking them failed: %s"
         logger.warning(text, error.diag.message_primary)
-        return Ended()
-    if result.ended:
-        logger.info("Ended %d session(s) that a dead or unresponsive child had left open.", result.ended)
-    return result

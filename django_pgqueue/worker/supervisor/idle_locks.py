@@ -16,7 +16,6 @@ would not work: until one long transaction ended, the jobs of short ones would b
 import json
 import random
 from collections.abc import Sequence
-from datetime import datetime
 from zlib import crc32
 
 import psycopg
@@ -52,7 +51,7 @@ class IdleLocks:
         self._listening: WatchedConnection | None = None
         self._waiter = waiter
         self._waiting: WatchedConnection | None = None  # set while *waiter* is connected
-        self._sessions: list[tuple[int, datetime]] = []  # the listener's and then the waiter's, even after `close`
+        self._sessions: list[worker_locks.Identity] = []  # the listener's and then the waiter's, even after `close`
         self._table = 0
         self._keys: Sequence[int] = ()
         self._held: set[int] = set()

@@ -3,12 +3,17 @@
 import signal
 import time
 from contextlib import ExitStack, closing, contextmanager
+from unittest import mock
 
 import psycopg
 import pytest
 from django.db import connection
+from psycopg.conninfo import conninfo_to_dict
+from psycopg.sql import SQL
 
 from django_pgqueue.core.outcomes import Claim
+from django_pgqueue.db import worker_locks
+from django_pgqueue.db.client import termination
 from django_pgqueue.models import Job
 from django_pgqueue.worker.ipc.claim_table import ClaimState
 from django_pgqueue.worker.maintenance import left_sessions, recovery
@@ -20,6 +25,7 @@ from tests.support.app.worker_tasks import lock_and_fork
 from tests.support.helpers import (
     InThread,
     claim_one,
+    configured_alias,
     database_alias,
     enqueue,
     expire_lease,
@@ -29,6 +35,7 @@ from tests.support.helpers import (
     wait_until,
     worker_config,
 )
+from tests.support.proxy import Proxy
 from tests.support.roles import worker_role  # noqa: F401
 from tests.support.workers import RECOVERING, barrier, expire_until_recovered, wait_for_mark, wait_for_status
 
@@ -211,6 +218,65 @@ def test_no_session_is_ended_through_a_pooler(session, open_session, recover):
     recover(session)
 
     assert is_open(task)
+
+
+@both_ways
+def test_a_session_that_is_used_after_it_was_found_stays(session, open_session, monkeypatch, recover):
+    claim()
+    task = open_session()
+    monkeypatch.setattr(termination, "_is_pgpool", lambda *arguments: not task.execute("SELECT 2"))
+
+    assert not recover(session)
+    assert is_open(task)
+
+
+@both_ways
+def test_pgpool_is_looked_for_only_if_there_is_a_session_to_end(session, monkeypatch, recover):
+    """That leaves an error in the server's log."""
+    claim()
+    monkeypatch.setattr(termination, "_is_pgpool", is_pgpool := mock.Mock())
+
+    recover(session)
+    worker_locks.end_session(session.connection, worker_locks.prepare(session.connection))
+
+    is_pgpool.assert_not_called()
+
+
+@pytest.mark.parametrize(("name", "stays"), [(None, True), ("", True), ("reports", False)])
+def test_an_alias_that_cannot_be_tested_for_pgpool_protects_its_database(
+    session, open_session, caplog, tmp_path, name, stays
+):
+    job_id = claim()
+    task = open_session()
+    with configured_alias("elsewhere") as elsewhere:
+        elsewhere.settings_dict.update(HOST=str(tmp_path), **({} if name is None else {"NAME": name}))
+
+        assert recover_dead(session)
+
+    assert row(job_id, "status") == ("pending",)
+    assert is_open(task) == stays
+    assert ("whether the database 'elsewhere' is behind Pgpool-II" in caplog.text) == stays
+
+
+def test_another_direct_address_protects_no_session(session, open_session):
+    claim()
+    task = open_session()
+    with Proxy.to_database() as proxy, configured_alias("relayed") as relayed:
+        address = conninfo_to_dict(proxy.url)
+        relayed.settings_dict.update(HOST=address["host"], PORT=address["port"])
+
+        recover_dead(session)
+
+    assert not is_open(task)
+
+
+def test_a_server_that_does_not_respond_is_given_up(open_session):
+    busy = open_session("recovery", autocommit=True)
+
+    with barrier(9), pytest.raises(psycopg.OperationalError, match="no response"):
+        termination.terminate(busy, SQL("(SELECT pg_advisory_xact_lock_shared(9) IS NULL)"), 0.01)
+
+    assert busy.closed
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,128 @@
+"""
+End other sessions, unless that would harm other clients. No other module calls ``pg_terminate_backend()``.
+
+Pgpool-II takes a terminated session for a shutdown of the server: it drops all its clients and detaches the primary
+(see "Restrictions" in its manual). It passes on the server's pid, so `connection.is_pooled` doesn't detect it. The only
+test leaves an error in PostgreSQL's log, so it is made only when there is a session to end.
+
+The statements have a timeout of their own, because no watchdog knows some of these connections.
+"""
+
+from collections.abc import Collection, Iterable
+from contextlib import closing
+from typing import Any, NamedTuple
+
+import psycopg
+from django.db import connections
+from psycopg import sql
+from psycopg.pq import ExecStatus
+from psycopg.pq.abc import PGresult
+
+from django_pgqueue.core.system import monotonic, wait_until_ready
+
+OTHER_ALIAS_SECONDS = 2  # For a login, and again for the test. libpq's minimum, because heartbeats wait meanwhile.
+
+# Sessions belong to the login role; see `base.as_login_role`. The two statements share a transaction.
+SESSIONS_SQL = """
+SET LOCAL ROLE NONE;
+SELECT {column}
+  FROM pg_stat_activity
+ WHERE pid <> pg_backend_pid()
+   AND ({condition})
+"""
+
+# Pgpool-II answers this itself.
+PGPOOL_SQL = "SHOW pool_version /* django_pgqueue tests for Pgpool-II. Without it, an error is expected. */"
+
+
+class Spared(NamedTuple):
+    """The sessions were not ended, for this *reason*."""
+
+    reason: str
+
+
+def terminate(
+    connection: psycopg.Connection[Any],
+    condition: sql.Composable,
+    timeout_seconds: float,
+    *,
+    wait_milliseconds: int = 0,
+    other_aliases: Iterable[str] = (),
+) -> int | Spared:
+    """
+    End the sessions whose row in ``pg_stat_activity`` meets *condition*, and return their number.
+
+    *connection* must have no open transaction. *other_aliases* are the other ways in which those sessions may have
+    reached its server. The server waits up to *wait_milliseconds* for each session to end.
+    """
+
+    def select(column: sql.Composable) -> int:
+        statement = sql.SQL(SESSIONS_SQL).format(column=column, condition=condition)
+        return _run(connection, statement, timeout_seconds).ntuples
+
+    if not select(sql.SQL("pid")):
+        return 0
+    if _is_pgpool(connection, timeout_seconds):
+        return Spared("the worker is behind Pgpool-II, where that would cause a failover")
+    for alias in other_aliases:
+        if spared := _check_alias(alias):
+            return spared
+    return select(sql.SQL("pg_terminate_backend(pid, {})").format(wait_milliseconds))
+
+
+def other_aliases(alias: str, databases: Collection[str]) -> list[str]:
+    """Return one alias for each address, other than that of *alias*, at which the project may use the *databases*."""
+    by_address = {
+        _address(each): each
+        for each in connections
+        if connections[each].vendor == "postgresql"
+        and (not (name := connections[each].settings_dict["NAME"]) or name in databases)  # A service file may name it.
+    }
+    by_address.pop(_address(alias), None)
+    return list(by_address.values())
+
+
+def _address(alias: str) -> tuple[str, ...]:
+    settings = connections[alias].settings_dict
+    options = (settings["OPTIONS"].get(name, "") for name in ("host", "hostaddr", "port", "service"))
+    return tuple(map(str, (settings["HOST"], settings["PORT"], *options)))
+
+
+def _check_alias(alias: str) -> Spared | None:
+    """A full Pgpool-II accepts no login, so an alias that doesn't respond may be behind one."""
+    try:
+        parameters = {**connections[alias].get_connection_params(), "connect_timeout": OTHER_ALIAS_SECONDS}
+        with closing(psycopg.connect(**parameters)) as connection:
+            if _is_pgpool(connection, OTHER_ALIAS_SECONDS):
+                return Spared(f"the database {alias!r} is behind Pgpool-II, where that would cause a failover")
+    except Exception as error:  # A backend that fetches credentials may raise anything.
+        return Spared(f"testing whether the database {alias!r} is behind Pgpool-II raised {type(error).__name__}")
+    return None
+
+
+def _is_pgpool(connection: psycopg.Connection[Any], timeout_seconds: float) -> bool:
+    try:
+        _run(connection, sql.SQL(PGPOOL_SQL), timeout_seconds)
+    except psycopg.errors.UndefinedObject:
+        return False
+    return True
+
+
+def _run(connection: psycopg.Connection[Any], statements: sql.Composable, timeout_seconds: float) -> PGresult:
+    """Return the last result of the *statements*. If they take too long, close *connection* and raise."""
+    pgconn, deadline = connection.pgconn, monotonic() + timeout_seconds
+    pgconn.send_query(statements.as_bytes(connection))
+    results: list[PGresult] = []
+    while True:
+        while pgconn.is_busy():
+            seconds_left = max(deadline - monotonic(), 0.0)
+            if not wait_until_ready([pgconn.socket], seconds_left, or_writable=bool(pgconn.flush())):
+                connection.close()
+                raise psycopg.OperationalError(f"no response within {timeout_seconds:g} s")
+            pgconn.consume_input()
+        if (result := pgconn.get_result()) is None:
+            break
+        results.append(result)
+    if results[-1].status == ExecStatus.FATAL_ERROR:
+        raise psycopg.errors.error_from_result(results[-1], connection.info.encoding)
+    return results[-1]
