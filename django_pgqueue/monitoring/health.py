@@ -4,7 +4,7 @@ The health checks behind ``manage.py pgqueue_health``.
 `run_checks` returns within DEADLINE_SECONDS, even if the database is unavailable or its tables are locked. A failed
 check carries the message and remedy from `problems`.
 
-    database   The database is reachable and has the tables, and no worker's commit is waiting for a standby.
+    database   The database is reachable and has the tables, and no worker's commit is hanging.
     paused     Lists a paused queue. It always passes, and the queue's jobs do not count as waiting.
                The checks ``paused_task``, ``paused_group`` and ``limit_override`` list those in the same way.
     workers    Every queue has a live worker.
@@ -38,6 +38,7 @@ from django_pgqueue.db.monitoring import health
 from django_pgqueue.db.monitoring.health import ReportedWorker
 from django_pgqueue.db.monitoring.locks import table_lockers
 from django_pgqueue.problems.clock import future_times
+from django_pgqueue.problems.commits import hanging_commits
 from django_pgqueue.problems.detection import queue_problems
 from django_pgqueue.problems.facts import NO_JOBS, JobFacts
 from django_pgqueue.problems.jobs import failing_schedule
@@ -48,7 +49,6 @@ from django_pgqueue.problems.problem import Problem, Severity, incomplete_check
 from django_pgqueue.problems.scope import MAX_WAIT_SECONDS as MAX_WAIT_SECONDS
 from django_pgqueue.problems.scope import Scope as Scope
 from django_pgqueue.problems.scope import interval_of, schedule_tolerance
-from django_pgqueue.problems.standby import hanging_commits
 from django_pgqueue.problems.workers import loop_ages
 
 # The problem kinds that fail each check.
@@ -93,7 +93,7 @@ class _Facts(NamedTuple):
     task_pauses: list[paused_tasks.PausedTask] = []
     overrides: list[Problem] = []
     future_times: list[Problem] = []
-    standby: Problem | None = None
+    hanging_commits: Problem | None = None
 
 
 def run_checks(scope: Scope) -> list[Check]:
@@ -127,7 +127,7 @@ def _read(scope: Scope) -> _Facts:
             with session.transaction(STATEMENT_SECONDS) as connection:
                 reported = health.reported_workers(connection)
                 if problem := hanging_commits(connection):
-                    return _Facts(standby=problem)
+                    return _Facts(hanging_commits=problem)
         except psycopg.Error as error:
             return _Facts(error, locked_by=_locked_by(session, error))
         workers = scope.live_workers(reported)
@@ -191,8 +191,8 @@ def _checks(scope: Scope, facts: _Facts) -> Iterator[Check]:
     if facts.error is not None:
         yield Check("database", False, _error_message(facts.error, facts.locked_by))
         return
-    if facts.standby is not None:
-        yield Check("database", False, f"{facts.standby.text} {facts.standby.remedy}")
+    if facts.hanging_commits is not None:
+        yield Check("database", False, f"{facts.hanging_commits.text} {facts.hanging_commits.remedy}")
         return
     yield Check("database", True, "The database is reachable.")
     for pause in facts.pauses:

@@ -20,7 +20,7 @@ from django_pgqueue.models.databases import jobs_database
 from django_pgqueue.models.pauses import unacknowledged_workers
 from django_pgqueue.models.schedules import SETUP_REMEDY, with_setup_errors
 
-from . import blocked_jobs, clock, jobs, locks, maintenance, overrides, releases, standby, tasks, workers
+from . import blocked_jobs, clock, commits, jobs, locks, maintenance, overrides, releases, tasks, workers
 from .facts import HUNG_AFTER_SECONDS, JobFacts
 from .problem import Problem, Severity, incomplete_check
 from .scope import Scope, schedule_tolerance, serves
@@ -84,7 +84,7 @@ class _Checks:
         self._check_paused_tasks()
         self._check_overrides()
         if not self._reported and health.is_unused(self._connection):
-            self._check_standby()
+            self._check_commits()
             return self._found if unusable_ids else [*self._found, workers.first_steps()]
         for backend in valid_backends_in(self._alias):
             self._check_backend(backend)
@@ -93,7 +93,7 @@ class _Checks:
         self._check_waiting_jobs()
         self._check_schedule_runs(unusable_ids)
         self._check_older_failures(failing)
-        self._check_standby()
+        self._check_commits()
         self._add_summary()
         return self._found
 
@@ -174,9 +174,9 @@ class _Checks:
         if not failing and health.has_unsearched_failures(self._connection, RECENT_SECONDS):
             self._unchecked.append(gettext("failing tasks"))
 
-    def _check_standby(self) -> None:
-        if problem := standby.hanging_commits(self._connection):
-            self._found = [problem, *(each for each in self._found if each.kind not in standby.EXPLAINED_KINDS)]
+    def _check_commits(self) -> None:
+        if problem := commits.hanging_commits(self._connection):
+            self._found = [problem, *(each for each in self._found if each.kind not in commits.EXPLAINED_KINDS)]
 
     def _add_summary(self) -> None:
         if self._unchecked:

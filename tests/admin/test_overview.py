@@ -166,7 +166,7 @@ def test_query_count_is_independent_of_rows(admin):
     with CaptureQueriesContext(connection) as many:
         admin.get(OVERVIEW)
 
-    assert len(many) == len(few) <= 49
+    assert len(many) == len(few) <= 50
 
 
 def test_names_are_escaped(admin):

@@ -19,9 +19,9 @@ SETTINGS = {"fsync": "off"}
 
 
 @contextmanager
-def servers(count: int, running: int | None = None) -> Iterator[list[Server]]:
+def servers(count: int, running: int | None = None, **settings: object) -> Iterator[list[Server]]:
     """Make *count* copies of a server with the test project's tables, and start all or the first *running*."""
-    started = [_new_server() for _ in range(count)]
+    started = [_new_server(**settings) for _ in range(count)]
     try:
         for server in started:
             subprocess.run(["cp", "-a", _migrated_data(), server.folder], check=True)
@@ -34,8 +34,8 @@ def servers(count: int, running: int | None = None) -> Iterator[list[Server]]:
             shutil.rmtree(server.folder)
 
 
-def _new_server() -> Server:
-    return Server(Path(tempfile.mkdtemp(prefix="pgqueue-server-")), SETTINGS)
+def _new_server(**settings: object) -> Server:
+    return Server(Path(tempfile.mkdtemp(prefix="pgqueue-server-")), {**SETTINGS, **settings})
 
 
 @cache

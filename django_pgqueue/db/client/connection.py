@@ -41,12 +41,12 @@ from django_pgqueue.db.claim import CLAIM_EXPRESS_FIRST_SQL, CLAIM_FROM_ONE_SQL,
 from django_pgqueue.db.finalize import SUCCEED_ONE_SQL
 from django_pgqueue.db.limits.admission import ADMIT_SQL, TAKE_SQL
 from django_pgqueue.db.limits.state import STATE_SQL
-from django_pgqueue.db.monitoring import standby
+from django_pgqueue.db.monitoring import commits
 from django_pgqueue.db.scan import SCAN_AHEAD_SQL, SCAN_QUEUES_AHEAD_SQL, SCAN_QUEUES_SQL, SCAN_SQL
 
 from . import keepalives
 from .pipeline import Pipeline, Statement
-from .reconnect import LONGEST_PAUSE_SECONDS, MAX_JITTER, RejectedOptions, Rejections, StandbyWait, migrate_command
+from .reconnect import LONGEST_PAUSE_SECONDS, MAX_JITTER, HangingCommits, RejectedOptions, Rejections, migrate_command
 
 MAX_CONNECT_SECONDS = 20  # for all hosts together, because leases keep running down in the meantime
 MIN_CONNECT_SECONDS = 2  # per host; libpq's own minimum
@@ -417,20 +417,19 @@ class Session:
                 fetch(connection, TIMEOUTS_SQL, _limits(self.limit_seconds, is_local=False))
                 connection.is_direct = True
             if self._writes:
-                _check_standby(connection)
+                _check_commits(connection)
         except psycopg.Error:
             connection.close()
             raise
         return connection
 
 
-def _check_standby(connection: WatchedConnection) -> None:
+def _check_commits(connection: WatchedConnection) -> None:
     """Raise while commits hang. Each further one would leave another session behind, until the server is full."""
-    if names := standby.required_names(connection):
-        with connection.transaction_block([(BEGIN_SQL, {})]):
-            seconds = standby.seconds_waited(connection)
-        if seconds is not None:
-            raise StandbyWait(names)
+    with connection.transaction_block([(BEGIN_SQL, {})]):
+        hanging = commits.oldest_hanging(connection)
+    if hanging is not None:
+        raise HangingCommits(hanging.standby_names)
 
 
 def is_pooled(connection: psycopg.Connection, if_direct: str = "") -> bool:

@@ -60,11 +60,13 @@ class RejectedOptions(psycopg.ProgrammingError):
         )
 
 
-class StandbyWait(psycopg.OperationalError):
-    """Commits are waiting for the synchronous standbys *names*, so the database counts as unavailable."""
+class HangingCommits(psycopg.OperationalError):
+    """Commits are waiting for the *standby_names*, or else for the disk, so the database counts as unavailable."""
 
-    def __init__(self, names: str) -> None:
-        super().__init__(f"commits are waiting for a synchronous standby; synchronous_standby_names is {names!r}")
+    def __init__(self, standby_names: str | None) -> None:
+        standby = f"a synchronous standby; synchronous_standby_names is {standby_names!r}"
+        cause = "the server's disk" if standby_names is None else standby
+        super().__init__(f"commits are waiting for {cause}")
 
 
 class Outage:
@@ -79,7 +81,7 @@ class Outage:
         self._lowest_level = level
         self._level = level
         self._since: float | None = None
-        self._has_named_standby = False
+        self._has_named_cause = False
         self._delay = DoublingDelay(FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS)
 
     def failed(self, error: BaseException) -> float:
@@ -90,9 +92,9 @@ class Outage:
             self._level = self._lowest_level if is_unavailable else max(self._lowest_level, logging.WARNING)
             exc_info = None if isinstance(error, psycopg.Error) else error
             logger.log(self._level, "%s Retrying.", describe(error), exc_info=exc_info)
-        elif isinstance(error, StandbyWait) and not self._has_named_standby:  # The first error was only a timeout.
+        elif isinstance(error, HangingCommits) and not self._has_named_cause:  # The first error was only a timeout.
             logger.log(self._level, "%s Retrying.", describe(error))
-        self._has_named_standby |= isinstance(error, StandbyWait)
+        self._has_named_cause |= isinstance(error, HangingCommits)
         return self._delay.next() * random.uniform(MIN_JITTER, MAX_JITTER)
 
     def recovered(self) -> None:
@@ -100,7 +102,7 @@ class Outage:
         if self._since is not None:
             logger.log(self._level, "The database is available again after %.1f s.", time.monotonic() - self._since)
             self._since = None
-            self._has_named_standby = False
+            self._has_named_cause = False
             self._delay.reset()
 
 

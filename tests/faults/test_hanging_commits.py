@@ -1,6 +1,8 @@
-"""While a synchronous standby is down, workers leave no further sessions, and everything names the cause."""
+"""While a synchronous standby or the disk stalls, workers leave no further sessions, and everything names the cause."""
 
 import os
+import signal
+import threading
 from contextlib import closing, contextmanager
 
 import psycopg
@@ -8,15 +10,17 @@ import pytest
 from django.db import ProgrammingError, connection
 
 from django_pgqueue.db.client.connection import Session
-from django_pgqueue.db.client.reconnect import StandbyWait
-from django_pgqueue.db.monitoring import standby
+from django_pgqueue.db.client.reconnect import HangingCommits
+from django_pgqueue.db.monitoring import commits
 from django_pgqueue.models import Job
 from django_pgqueue.monitoring import doctor, health
+from django_pgqueue.problems.commits import hanging_commits
 from django_pgqueue.problems.workers import WORKERS_PAGE
 from tests.support.app.tasks import nothing
 from tests.support.helpers import InThread, database_alias, enqueue, run_sql, sql, wait_until
 from tests.support.monitoring import make_due_since, register_fake_worker
 from tests.support.roles import worker_role  # noqa: F401
+from tests.support.servers import servers
 from tests.support.workers import OFTEN
 
 pytestmark = [
@@ -61,14 +65,14 @@ def is_refused(writes=True, **options):
     with database_alias("worker", **options), closing(Session("worker", "pgqueue test", writes=writes)) as session:
         try:
             return session.connection.closed
-        except StandbyWait as error:
+        except HangingCommits as error:
             return "'absent'" in str(error)
 
 
 def test_a_worker_opens_no_session_that_would_hang_too(monkeypatch, worker_role):  # noqa: F811
     with hanging_commit("pgqueue child 1 abc"):
         assert not is_refused(**SYNCHRONOUS), "a brief wait is normal"
-        monkeypatch.setattr(standby, "HANGING_SECONDS", 0.0)
+        monkeypatch.setattr(commits, "HANGING_SECONDS", 0.0)
 
         assert is_refused(**SYNCHRONOUS)
         assert is_refused(**SYNCHRONOUS, assume_role=worker_role.name)
@@ -77,12 +81,42 @@ def test_a_worker_opens_no_session_that_would_hang_too(monkeypatch, worker_role)
     assert not is_refused(**SYNCHRONOUS)
 
 
-@pytest.mark.parametrize("privilege", ["SELECT ON pg_stat_activity", "EXECUTE ON FUNCTION pg_stat_get_activity"])
+@pytest.mark.parametrize(
+    ("change", "undo"),
+    [
+        ("SELECT pg_reload_conf()", "SELECT"),
+        ("ALTER ROLE CURRENT_USER SET synchronous_commit = off", "ALTER ROLE CURRENT_USER RESET synchronous_commit"),
+    ],
+)
+def test_a_commit_from_before_a_change_of_settings_keeps_no_worker_out(monkeypatch, change, undo):
+    monkeypatch.setattr(commits, "HANGING_SECONDS", 0.0)
+    with hanging_commit("pgqueue child 1 abc"):
+        assert is_refused(**SYNCHRONOUS)
+
+        run_sql(change)
+        try:
+            wait_until(lambda: not is_refused(**SYNCHRONOUS), "the worker to be let in")
+        finally:
+            run_sql(undo)
+
+
+def test_an_earlier_change_of_settings_hides_no_commit(monkeypatch, worker_role):  # noqa: F811
+    monkeypatch.setattr(commits, "HANGING_SECONDS", 0.0)
+    run_sql(f"ALTER ROLE {worker_role.name} SET synchronous_commit = on")
+
+    with hanging_commit("pgqueue child 1 abc"):
+        assert is_refused(**SYNCHRONOUS)
+
+
+@pytest.mark.parametrize(
+    "privilege",
+    ["SELECT ON pg_stat_activity", "EXECUTE ON FUNCTION pg_stat_get_activity", "SELECT ON pg_db_role_setting"],
+)
 def test_a_role_that_may_not_see_sessions_can_still_connect(worker_role, privilege):  # noqa: F811
     run_sql(f"REVOKE {privilege} FROM PUBLIC")
     try:
         with database_alias("restricted", user=worker_role.name) as restricted, pytest.raises(ProgrammingError):
-            sql(restricted, WAITING)
+            sql(restricted, f"{WAITING} AND EXISTS (SELECT FROM pg_db_role_setting)")
 
         with absent_standby():
             assert not is_refused(**SYNCHRONOUS, user=worker_role.name)
@@ -91,10 +125,11 @@ def test_a_role_that_may_not_see_sessions_can_still_connect(worker_role, privile
 
 
 @pytest.mark.parametrize(
-    ("name", "changes"), [("shop", {}), ("pgqueue task abc", {}), ("pgqueue child 1 abc", {"dbname": "postgres"})]
+    ("name", "changes"),
+    [("shop", {}), ("pgqueue worker", {}), ("pgqueue task 1bc", {}), ("pgqueue child 1 abc", {"dbname": "postgres"})],
 )
 def test_the_commits_of_others_do_not_stop_a_worker(monkeypatch, name, changes):
-    monkeypatch.setattr(standby, "HANGING_SECONDS", 0.0)
+    monkeypatch.setattr(commits, "HANGING_SECONDS", 0.0)
 
     with hanging_commit(name, **changes):
         assert not is_refused(**SYNCHRONOUS)
@@ -112,7 +147,7 @@ def test_the_commits_of_others_do_not_stop_a_worker(monkeypatch, name, changes):
     ids=str,
 )
 def test_doctor_and_the_health_check_name_the_standby_instead_of_advising_a_worker(monkeypatch, has_jobs, worker):
-    monkeypatch.setattr(standby, "HANGING_SECONDS", 0.0)
+    monkeypatch.setattr(commits, "HANGING_SECONDS", 0.0)
     if has_jobs:
         make_due_since(enqueue(), seconds=600)
     if worker:
@@ -143,3 +178,76 @@ def test_a_worker_waits_for_the_standby_without_filling_the_server(start_worker)
     assert waiting <= 3  # for maintenance, claims and declaring schedules
     wait_until(lambda: Job.objects.filter(status="done").count() == 20, "the jobs")
     assert worker.log.count("The database is not available") == 2
+
+
+# ---- A disk that stalls
+
+# Older versions report no wait event for that sleep.
+IN_DELAY = """
+SELECT 1 FROM pg_stat_activity
+ WHERE pid = %s AND state = 'active' AND backend_xid IS NOT NULL AND COALESCE(wait_event, 'CommitDelay') = 'CommitDelay'
+"""
+WAITS_FOR_FLUSH = "SELECT 1 FROM pg_stat_activity WHERE pid = %s AND wait_event = 'WALWrite'"
+
+
+@contextmanager
+def stalled_disk(server):
+    """
+    Leave a worker's commit waiting for its flush, while reads work.
+
+    With ``commit_delay``, a session sleeps while it holds the lock that every flush needs. It is suspended there.
+    """
+    with (
+        psycopg.connect(server.url, autocommit=True) as flusher,
+        psycopg.connect(server.url, autocommit=True) as reader,
+        psycopg.connect(server.url, autocommit=True, application_name="pgqueue child 1 abc") as child,
+    ):
+        flusher.execute("CREATE TABLE written (); SET commit_delay = 100000; SET commit_siblings = 0")
+        pid, is_over = flusher.info.backend_pid, threading.Event()
+
+        def keep_writing(session):
+            while not is_over.is_set():
+                session.execute("INSERT INTO written DEFAULT VALUES")
+
+        def suspend_in_delay():
+            os.kill(pid, signal.SIGSTOP)
+            if sql(reader, IN_DELAY, [pid]):
+                return True
+            os.kill(pid, signal.SIGCONT)
+            return False
+
+        writers = [InThread(lambda: keep_writing(flusher))]
+        try:
+            wait_until(suspend_in_delay, "the flush")
+            writers.append(InThread(lambda: keep_writing(child)))
+            wait_until(lambda: sql(reader, WAITS_FOR_FLUSH, [child.info.backend_pid]), "the commit to hang")
+            yield
+        finally:
+            is_over.set()
+            os.kill(pid, signal.SIGCONT)
+            for each in writers:
+                each.result()
+
+
+@pytest.mark.parametrize("level", ["on", "local"])
+def test_a_stalled_disk_keeps_workers_out_and_is_named(monkeypatch, level):
+    with (
+        servers(1, fsync="on", synchronous_commit=level) as [server],
+        database_alias("worker", host=str(server.sockets)) as wrapper,
+        closing(Session("worker", "pgqueue test")) as session,
+        closing(Session("worker", "pgqueue health 1", writes=False)) as monitor,
+    ):
+        wrapper.settings_dict["NAME"] = "postgres"
+        with stalled_disk(server):
+            assert not session.connection.closed, "a brief wait is normal"
+            session.close()
+            monkeypatch.setattr(commits, "HANGING_SECONDS", 0.0)
+
+            with pytest.raises(HangingCommits, match="waiting for the server's disk"), session.transaction():
+                pass
+            with monitor.transaction() as reading:
+                problem = hanging_commits(reading)
+
+        assert not session.connection.closed
+    assert (problem.kind, problem.severity) == ("stalled_disk", "error")
+    assert "for the database server's disk, so no jobs start." in problem.text
