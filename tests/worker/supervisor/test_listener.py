@@ -209,7 +209,7 @@ class TestHalfOpen:
     def test_while_terminating_a_lost_session(self, proxy, listen):
         listening = listen()
         wait_until(listener, "it to lead")
-        lost = proxy.drop_commit_reply("pg_terminate_backend", silently=True)
+        lost = proxy.drop_commit_reply(r"\(pid, backend_start, application_name\) =", silently=True)
 
         proxy.reset()
         lost.wait(PATIENCE_SECONDS)
