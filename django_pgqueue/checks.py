@@ -20,9 +20,10 @@ System checks.
     W007  django-cacheops caches queries of the app's tables
     W008  REUSE_CONNECTIONS is off, but a database backend has its own pool
     W009  libpq rejects an option of the jobs' database
+    W010  Django can log in to the jobs' database, but a worker can't
 
 Django's check of TASKS calls each backend's ``check()``, which calls `check_backend`. E008, W002, W005 and W007 to
-W009 are registered separately.
+W010 are registered separately.
 """
 
 from collections.abc import Callable, Iterable
@@ -31,6 +32,7 @@ from contextlib import suppress
 from contextvars import Context
 from typing import Any
 
+import psycopg
 from django.apps import apps
 from django.core.checks import CheckMessage, Error, Warning, register
 from django.core.exceptions import ImproperlyConfigured
@@ -41,10 +43,13 @@ from django.utils.connection import ConnectionDoesNotExist
 
 from .core.backends import ConfiguredBackend, backends_in, engine_hint, our_backends
 from .core.conf import MAX_QUEUE_NAME_LENGTH, Options, Reuse, ignored_keys, is_queue_name, problems, tenant_apps
+from .core.text import one_line
 from .db.base import may_reach_standby
 from .db.client.connection import Session
+from .db.client.credentials import LATE_CREDENTIALS_HINT, configured_parameters, is_failed_login
 from .db.client.reconnect import RejectedOptions
 from .execution import middleware
+from .execution.connections.logins import is_server_full
 from .execution.connections.pooling_backends import warnings_without_reuse
 from .query_caches import cached_by_cacheops
 from .registry import dormant_schedule_modules
@@ -169,8 +174,7 @@ def _check_database(where: str, alias: str) -> list[CheckMessage]:
                 id=f"{PREFIX}.W001",
             )
         )
-    options = connection.settings_dict.get("OPTIONS", {})
-    if may_reach_standby({**options, "host": connection.settings_dict.get("HOST") or options.get("host")}):
+    if may_reach_standby(configured_parameters(connection)):
         found.append(
             Warning(
                 f"{where}: the database {alias!r} has several hosts, and connections may go to a read-only standby.",
@@ -293,3 +297,16 @@ def check_options_are_accepted(databases: Iterable[str] | None = None, **kwargs:
                 Session(alias, "pgqueue check").check_options()
             except RejectedOptions as error:
                 yield Warning(str(error), hint=error.hint, id=f"{PREFIX}.W009")
+
+
+@register("pgqueue_doctor", deploy=True)
+def check_workers_can_log_in(databases: Iterable[str] | None = None, **kwargs: Any) -> Iterable[CheckMessage]:
+    """Only for the requested *databases* to which Django is connected, so that an outage isn't reported."""
+    for alias in databases or ():
+        if connections[alias].vendor == "postgresql" and connections[alias].connection and backends_in(alias):
+            try:
+                Session(alias, "pgqueue check").check_login()
+            except psycopg.Error as error:
+                if is_failed_login(error) and not is_server_full(error):  # Other checks report the rest.
+                    text = f"Django can log in to {alias!r}, but workers and health checks cannot: {one_line(error)}"
+                    yield Warning(text, hint=LATE_CREDENTIALS_HINT, id=f"{PREFIX}.W010")

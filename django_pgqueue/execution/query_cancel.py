@@ -24,6 +24,7 @@ from psycopg import sql
 from django_pgqueue.core.errors import exception_chain
 from django_pgqueue.core.system import duplicate_socket
 from django_pgqueue.db.client import termination
+from django_pgqueue.db.client.credentials import connection_parameters
 from django_pgqueue.exceptions import Interruption
 
 from .connections.pooling_backends import driver_connection
@@ -196,7 +197,7 @@ def _terminate_session(wrapper: BaseDatabaseWrapper, raw: psycopg.Connection) ->
     with duplicate_socket(descriptor) as copy:
         if raw.fileno() == descriptor:  # Otherwise the number may have been reused before dup().
             copy.shutdown(socket.SHUT_RDWR)
-    parameters = {**wrapper.get_connection_params(), "connect_timeout": CANCEL_SECONDS, "application_name": None}
+    parameters = {**connection_parameters(wrapper), "connect_timeout": CANCEL_SECONDS, "application_name": None}
     with closing(psycopg.connect(**parameters)) as other:
         is_ours = sql.SQL(IS_OUR_SESSION_SQL).format(
             process_id=process_id, name=application_name, own_process_id=other.info.backend_pid

@@ -106,6 +106,21 @@ def test_a_session_is_opened_with_a_token_that_changes(run_second_job, opened, m
     assert len(opened) == 1
 
 
+@pytest.mark.parametrize(("failing_call", "result"), [(2, None), (3, None), (4, False)])
+def test_a_token_that_cannot_be_fetched_leaves_the_work_to_django(run_second_job, monkeypatch, failing_call, result):
+    def fetch(wrapper):
+        if next(calls) == failing_call:
+            raise ConnectionError
+        return parameters(wrapper)
+
+    calls, parameters, results = iter(range(1, 99)), DatabaseWrapper.get_connection_params, []
+    monkeypatch.setattr(DatabaseWrapper, "get_connection_params", fetch)
+
+    run_second_job(lambda: results.append(call()))
+
+    assert results == [result]
+
+
 def test_no_session_is_opened_without_reuse(run_second_job, opened):
     run_second_job(call, reuse=Reuse(False))
 

@@ -45,6 +45,7 @@ from django_pgqueue.db.monitoring import commits
 from django_pgqueue.db.scan import SCAN_AHEAD_SQL, SCAN_QUEUES_AHEAD_SQL, SCAN_QUEUES_SQL, SCAN_SQL
 
 from . import keepalives
+from .credentials import connection_parameters
 from .pipeline import Pipeline, Statement
 from .reconnect import LONGEST_PAUSE_SECONDS, MAX_JITTER, HangingCommits, RejectedOptions, Rejections, migrate_command
 
@@ -387,8 +388,12 @@ class Session:
         if names := [name for name, value in self._parameters().items() if name not in known and value is not None]:
             raise RejectedOptions(self._alias, names)
 
+    def check_login(self) -> None:
+        """Log in and out, or raise. This sends no statement, which a full pooler would hold back."""
+        psycopg.connect(**self._parameters()).close()
+
     def _parameters(self) -> dict[str, Any]:
-        parameters = connections[self._alias].get_connection_params()
+        parameters = connection_parameters(connections[self._alias])
         # Drop Django's adapters and cursor settings. `WatchedConnection` decides which statements to prepare.
         for name in ("autocommit", "context", "cursor_factory", "prepare_threshold"):
             parameters.pop(name, None)

@@ -10,6 +10,8 @@ from django_pgqueue.core.conf import Reuse
 from django_pgqueue.core.system import wait_until_ready
 from django_pgqueue.db.base import fetch
 
+from .credentials import connection_parameters
+
 TEST_SECONDS = 5  # for a second connection to get a server session
 
 SESSION_MODE_WARNING = (
@@ -24,8 +26,8 @@ def detect_mode(alias: str) -> Literal["session", "transaction"] | None:
     wrapper = connections[alias]
     if not wrapper.get_autocommit():  # A transaction keeps its server session in either mode.
         return None
-    parameters = {**wrapper.get_connection_params(), "connect_timeout": TEST_SECONDS, "autocommit": True}
-    with suppress(psycopg.Error), closing(psycopg.connect(**parameters)) as other:
+    options = {"connect_timeout": TEST_SECONDS, "autocommit": True}
+    with suppress(psycopg.Error), closing(psycopg.connect(**connection_parameters(wrapper) | options)) as other:
         # A full pool accepts the login, and then holds the first statement for minutes.
         other.pgconn.send_query(b"SELECT")
         if wait_until_ready([other.fileno()], TEST_SECONDS):

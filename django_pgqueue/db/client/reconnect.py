@@ -15,6 +15,8 @@ from django_pgqueue.core.backoff import DoublingDelay
 from django_pgqueue.core.text import manage_command, one_line
 from django_pgqueue.db.base import is_privilege_missing, is_schema_missing
 
+from .credentials import NoParameters
+
 logger = logging.getLogger("django_pgqueue")
 
 FIRST_PAUSE_SECONDS = 0.1
@@ -73,36 +75,39 @@ class Outage:
     """
     Track consecutive failures: compute the retry delays, and log one line at the start and one at the end.
 
-    A lost connection affects all threads, so most of them log it at a low *level*. Any other error may affect only one
-    thread, and is logged as at least a warning.
+    A lost connection affects all threads, so most of them log it at a low *level*. Any other error, including
+    `NoParameters`, may affect only one thread, and is logged as at least a warning.
     """
 
     def __init__(self, level: int) -> None:
         self._lowest_level = level
         self._level = level
         self._since: float | None = None
-        self._has_named_cause = False
+        self._named_causes: set[type] = set()
         self._delay = DoublingDelay(FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS)
 
     def failed(self, error: BaseException) -> float:
         """Record a failure with *error*, and return the seconds until the next try. The delay doubles each time."""
         if self._since is None:
-            self._since = time.monotonic()
-            is_unavailable = isinstance(error, UNAVAILABLE_ERRORS)
-            self._level = self._lowest_level if is_unavailable else max(self._lowest_level, logging.WARNING)
-            exc_info = None if isinstance(error, psycopg.Error) else error
-            logger.log(self._level, "%s Retrying.", describe(error), exc_info=exc_info)
-        elif isinstance(error, HangingCommits) and not self._has_named_cause:  # The first error was only a timeout.
-            logger.log(self._level, "%s Retrying.", describe(error))
-        self._has_named_cause |= isinstance(error, HangingCommits)
+            self._since, self._level = time.monotonic(), self._lowest_level
+            self._log(error)
+        elif isinstance(error, HangingCommits | NoParameters) and type(error) not in self._named_causes:
+            self._log(error)  # The first error was only a timeout or a lost connection.
         return self._delay.next() * random.uniform(MIN_JITTER, MAX_JITTER)
+
+    def _log(self, error: BaseException) -> None:
+        if not isinstance(error, UNAVAILABLE_ERRORS) or isinstance(error, NoParameters):
+            self._level = max(self._level, logging.WARNING)
+        exc_info = None if isinstance(error, psycopg.Error) else error
+        logger.log(self._level, "%s Retrying.", describe(error), exc_info=exc_info)
+        self._named_causes.add(type(error))
 
     def recovered(self) -> None:
         """Record a success, which ends the outage."""
         if self._since is not None:
             logger.log(self._level, "The database is available again after %.1f s.", time.monotonic() - self._since)
             self._since = None
-            self._has_named_cause = False
+            self._named_causes.clear()
             self._delay.reset()
 
 
@@ -139,7 +144,8 @@ class Rejections:
 
     def failed(self, error: psycopg.Error) -> None:
         text = one_line(error)
-        self._count = self._count + 1 if REJECTED_CREDENTIALS.search(text) else 0
+        is_rejection = REJECTED_CREDENTIALS.search(text) and not isinstance(error, NoParameters)
+        self._count = self._count + 1 if is_rejection else 0
         self.cause = text if self._count >= MAX_REJECTIONS else ""
 
     def recovered(self) -> None:

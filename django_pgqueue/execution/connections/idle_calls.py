@@ -13,12 +13,14 @@ Unlike a prepared statement, a function keeps its plan when the session is reset
 
 import logging
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any
 
 import psycopg
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from django_pgqueue.db.base import run_unwrapped
+from django_pgqueue.db.client.credentials import NoParameters, connection_parameters
 from django_pgqueue.db.running import ALONE_SQL
 from django_pgqueue.execution.current import ConnectionUse, current, current_resources
 
@@ -92,13 +94,14 @@ def examine_setup(wrapper: BaseDatabaseWrapper, call: str) -> None:
     [[(may_call,)]] = run_unwrapped(wrapper, MAY_CALL_SQL, values)
     if not may_call and is_third_party(wrapper) and "pg_version" in vars(wrapper):
         return  # Django's version check, which runs once, makes django-tenants set a search path. Ask the next wrapper.
-    _may_log_in[wrapper.alias] = _declares_parameters(wrapper, session.request)
-    _may_call[wrapper.alias, call] = may_call
+    with suppress(NoParameters):  # The task has its connection. The next one decides.
+        _may_log_in[wrapper.alias] = _declares_parameters(wrapper, session.request)
+        _may_call[wrapper.alias, call] = may_call
 
 
 def _declares_parameters(wrapper: BaseDatabaseWrapper, used: SessionRequest) -> bool:
     """Return whether ``get_connection_params()`` is enough to log in. A backend may change them when it connects."""
-    declared = SessionRequest(wrapper, wrapper.get_connection_params())
+    declared = SessionRequest(wrapper, connection_parameters(wrapper))
     password = declared.parameters.get("password")
     is_token = password and password != wrapper.settings_dict["PASSWORD"]  # It may differ for each call.
     return declared.matches(used) and bool(is_token or password == used.parameters.get("password"))

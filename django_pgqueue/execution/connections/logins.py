@@ -20,6 +20,7 @@ from django.db import connections
 from django_pgqueue.core import clock
 from django_pgqueue.core.conf import Reuse
 from django_pgqueue.db.client.connection import is_pooled
+from django_pgqueue.db.client.credentials import NoParameters, connection_parameters
 from django_pgqueue.db.client.poolers import tenant_aliases
 from django_pgqueue.db.monitoring import capacity
 from django_pgqueue.db.monitoring.locks import TASK_SESSION
@@ -146,7 +147,7 @@ def _probing(connection: psycopg.Connection[Any]) -> Iterator[None]:
 
 
 def is_server_full(error: BaseException) -> bool:
-    return any(message in str(error).lower() for message in _SERVER_FULL)
+    return not isinstance(error, NoParameters) and any(message in str(error).lower() for message in _SERVER_FULL)
 
 
 def is_refused_login(error: BaseException, alias: str) -> bool:
@@ -154,4 +155,7 @@ def is_refused_login(error: BaseException, alias: str) -> bool:
     address = getattr(error, _ADDRESS, None)
     if address is None or is_server_full(error):
         return False
-    return address == Address.of(connections[alias].get_connection_params())
+    try:
+        return address == Address.of(connection_parameters(connections[alias]))
+    except NoParameters:  # Whichever database the task has tried, no login to this one works now.
+        return True

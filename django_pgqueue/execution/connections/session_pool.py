@@ -31,6 +31,7 @@ from django.db.backends.postgresql.base import DatabaseWrapper
 from django_pgqueue.core import clock
 from django_pgqueue.core.conf import Reuse
 from django_pgqueue.core.system import register_at_fork
+from django_pgqueue.db.client.credentials import connection_parameters
 from django_pgqueue.execution.current import current_resources
 
 from . import leftover_generators, logins, read_only, server_cursors
@@ -151,7 +152,7 @@ def run_in_idle_session(
     resources = current_resources.get()
     if resources is None or resources.has_ended or not (_idle_sessions or may_log_in):
         return None
-    request = SessionRequest(wrapper, wrapper.get_connection_params())
+    request = SessionRequest(wrapper, connection_parameters(wrapper))
     permit = _limit.new_permit(Address.of(request.parameters), resources, is_brief=False)
     session = count = None
     try:

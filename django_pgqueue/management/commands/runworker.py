@@ -22,6 +22,7 @@ from django_pgqueue.core.parsing import MEGABYTE, parse_choice, parse_duration, 
 from django_pgqueue.core.queue_lists import shown_queues
 from django_pgqueue.core.queues import Queues
 from django_pgqueue.db.client.connection import disable_django_pools
+from django_pgqueue.db.client.credentials import as_no_parameters
 from django_pgqueue.db.scan import waiting_queues
 from django_pgqueue.worker import launch, private_names, system
 from django_pgqueue.worker.config import MAX_CONCURRENCY, WorkerConfig
@@ -234,7 +235,12 @@ class Command(BaseCommand):
 
             obstacle = "--reload" if options["reload"] else ""
             self._early_fork = EarlyFork(obstacle if self._is_command_line else "been started by call_command()")
-        return super().execute(*args, **options)
+        try:
+            return super().execute(*args, **options)
+        except Exception as error:
+            if failure := as_no_parameters(error):
+                raise CommandError(f"The worker cannot start: {failure}") from None
+            raise
 
     def check(self, *args: Any, **kwargs: Any) -> None:
         with self._early_fork.checking() if self._early_fork else nullcontext():

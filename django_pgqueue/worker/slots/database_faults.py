@@ -1,9 +1,9 @@
 """
 Keep faults of the database or the process from using up a job's attempts.
 
-The attempt is refunded if no connection became available, if the jobs database refused the login, if the server is
-no longer the primary, or if it stopped waiting for the COMMIT of an atomic task. It is also refunded if the process
-has run out of something; see `exhaustion`.
+The attempt is refunded if no connection became available, if the jobs database refused the login or its backend had no
+credentials, if the server is no longer the primary, or if it stopped waiting for the COMMIT of an atomic task. It is
+also refunded if the process has run out of something; see `exhaustion`.
 """
 
 import time
@@ -17,6 +17,7 @@ from django_pgqueue.core.errors import exception_chain
 from django_pgqueue.core.outcomes import Cancelled, DatabaseFault, Failed, Released, Retried
 from django_pgqueue.core.text import one_line
 from django_pgqueue.db.base import is_read_only
+from django_pgqueue.db.client.credentials import as_no_parameters
 from django_pgqueue.exceptions import Cancel, Fail
 from django_pgqueue.execution.atomic import LateCommit
 from django_pgqueue.execution.attempt import FinishedAttempt
@@ -69,6 +70,8 @@ def _find_fault(error: BaseException, database: str, attempted: FinishedAttempt)
             return DatabaseFault.LATE_COMMIT, str(link)
         if type(link) is psycopg.OperationalError and any(message in str(link) for message in NO_PRIMARY_MESSAGES):
             return DatabaseFault.READ_ONLY, READ_ONLY_MESSAGE
+        if (failure := as_no_parameters(link)) and failure.alias == database:
+            return DatabaseFault.REFUSED_LOGIN, f"{LOGIN_MESSAGE}: {failure}"
         if logins.is_refused_login(link, database):
             return DatabaseFault.REFUSED_LOGIN, f"{LOGIN_MESSAGE}: {one_line(link)}"
         if is_read_only(link):

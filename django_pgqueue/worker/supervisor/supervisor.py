@@ -15,11 +15,13 @@ from math import ceil, inf
 from typing import Protocol
 
 import psycopg
+from django.db import connections
 
 from django_pgqueue.core import clock
 from django_pgqueue.core.queue_lists import shown_queues
 from django_pgqueue.db.base import is_lock_conflict
 from django_pgqueue.db.client.connection import Session
+from django_pgqueue.db.client.credentials import LATE_CREDENTIALS_HINT, is_failed_login, may_add_credentials_late
 from django_pgqueue.db.client.reconnect import Outage, RejectedOptions, Stall, describe, log_rejected_burst
 from django_pgqueue.db.monitoring import capacity
 from django_pgqueue.db.scan import scan_queues
@@ -324,6 +326,7 @@ class Supervisor:
     def _wait_for_database(self) -> bool:
         """Wait until the tables can be read. Return False if the worker has to stop first."""
         outage, stall = Outage(logging.WARNING), Stall("start")
+        needs_hint = may_add_credentials_late(connections[self._config.database])
         while not self._should_stop():
             try:
                 with self._session.transaction() as connection:
@@ -341,8 +344,12 @@ class Supervisor:
                     log_rejected_burst(self._session.rejections.cause)
                     return False
                 stall.failed(error)
+                pause = CHECK_SECONDS if is_lock_conflict(error) else outage.failed(error)
+                if needs_hint and is_failed_login(error):
+                    needs_hint = False
+                    logger.warning("%s", LATE_CREDENTIALS_HINT)
                 self._update_probes()
-                self._sleep(CHECK_SECONDS if is_lock_conflict(error) else outage.failed(error))
+                self._sleep(pause)
         return False
 
     def _check_capacity(self) -> None:

@@ -9,11 +9,14 @@ from importlib import import_module
 from importlib.util import find_spec
 from typing import Any, cast
 
+from django.db.backends.base.base import BaseDatabaseWrapper
+
 from django_pgqueue.compat import task_backends
 from django_pgqueue.core.outcomes import ErrorRecord
 from django_pgqueue.core.system import register_at_fork
 from django_pgqueue.db.base import may_reach_standby
 from django_pgqueue.db.client.connection import disable_django_pools
+from django_pgqueue.db.client.credentials import NoParameters, configured_parameters, connection_parameters
 from django_pgqueue.db.monitoring.locks import task_session
 from django_pgqueue.worker.config import WorkerConfig
 from django_pgqueue.worker.launch import Handover, Project
@@ -126,8 +129,15 @@ def _adapt_databases(config: WorkerConfig) -> None:
         name = config.database_names.get(alias)
         if name is not None and name != str(settings["NAME"]):  # leave an equal Path unchanged
             settings["NAME"] = name
-        if alias == config.database and may_reach_standby(connections[alias].get_connection_params()):
+        if alias == config.database and _may_reach_standby(connections[alias]):
             settings["OPTIONS"]["target_session_attrs"] = "read-write"
+
+
+def _may_reach_standby(wrapper: BaseDatabaseWrapper) -> bool:
+    try:
+        return may_reach_standby(connection_parameters(wrapper))
+    except NoParameters:  # The control loop waits for the end of this outage, and logs its cause.
+        return may_reach_standby(configured_parameters(wrapper))
 
 
 def name_task_sessions(owner: str) -> None:

@@ -1,0 +1,214 @@
+"""Whatever a backend raises instead of returning its parameters is an outage, and its secrets are masked."""
+
+import asyncio
+import logging
+from contextlib import closing
+
+import psycopg
+import pytest
+from django.core.exceptions import ImproperlyConfigured
+from django.db import connection, connections
+from django.db.backends.postgresql.base import DatabaseWrapper
+
+from django_pgqueue import sources
+from django_pgqueue.checks import check_workers_can_log_in
+from django_pgqueue.db.client import poolers
+from django_pgqueue.db.client.connection import Session
+from django_pgqueue.db.client.credentials import (
+    LATE_CREDENTIALS_HINT,
+    NoParameters,
+    as_no_parameters,
+    connection_parameters,
+    may_add_credentials_late,
+)
+from django_pgqueue.db.client.reconnect import MAX_REJECTIONS, Outage
+from django_pgqueue.exceptions import TaskTimeout
+from django_pgqueue.execution.connections import logins
+from django_pgqueue.monitoring.doctor import examine
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+
+class Unprintable(Exception):
+    def __str__(self):
+        raise ValueError
+
+
+@pytest.fixture
+def fail(monkeypatch):
+    """Return a function that makes a method of the backend raise an error."""
+    connection.ensure_connection()
+
+    def fail(error, method="get_connection_params"):
+        def fetch(*arguments):
+            raise error
+
+        monkeypatch.setattr(DatabaseWrapper, method, fetch)
+
+    return fail
+
+
+def error_of_connecting():
+    with closing(connection.copy()) as wrapper, pytest.raises(Exception) as raised:
+        wrapper.ensure_connection()
+    return raised.value
+
+
+@pytest.mark.parametrize(
+    "error",
+    [
+        KeyError("token"),
+        ImproperlyConfigured(),
+        psycopg.ProgrammingError(),
+        SystemExit(1),
+        asyncio.CancelledError(),
+        Unprintable(),
+        OSError("authentication failed: too many connections"),
+    ],
+    ids=lambda error: type(error).__name__,
+)
+def test_any_error_is_an_outage_and_neither_a_rejection_nor_a_full_server(fail, error):
+    fail(error)
+    session = Session("default", "pgqueue test")
+
+    for _ in range(MAX_REJECTIONS):
+        with pytest.raises(psycopg.OperationalError, match=f"raised {type(error).__name__}") as raised:
+            session.identify()
+
+    assert not session.rejections.cause and not logins.is_server_full(raised.value)
+    assert raised.value.__cause__ is None and raised.value.__suppress_context__
+
+
+@pytest.mark.parametrize("error", [KeyboardInterrupt, TaskTimeout])
+def test_an_interruption_during_a_slow_fetch_is_no_outage(fail, error):
+    fail(error)
+
+    with pytest.raises(error):
+        connection_parameters(connection)
+
+
+def test_a_slow_fetch_counts_as_waiting_for_the_database(monkeypatch):
+    seen, fetch = [], DatabaseWrapper.get_connection_params
+    with closing(Session("default", "pgqueue test")) as session:
+        monkeypatch.setattr(
+            DatabaseWrapper, "get_connection_params", lambda self: seen.append(session.is_waiting) or fetch(self)
+        )
+
+        session.identify()
+
+    assert seen == [True]
+
+
+@pytest.mark.parametrize(
+    ("message", "shown"),
+    [
+        ("Could not get a token: timed out", "Could not get a token: timed out"),
+        ("https://app:hun@ter2@vault:8200/v1 is down", "https://app:********@vault:8200/v1 is down"),
+        (
+            "GET /?client_secret=x%2F1&a=1&Signature=f0",
+            "GET /?client_secret=********&a=1&Signature=********",
+        ),
+        ('Got {"access_token": "a b", "type": "x"}', 'Got {"access_token": ********, "type": "x"}'),
+        ("Sent {'Authorization': 'Bearer eyJh.bGci-Oi'}", "Sent {'Authorization': 'Bearer ********'}"),
+        ("Cannot decrypt 'from settings'", "Cannot decrypt '********'"),
+    ],
+)
+def test_secrets_in_the_message_are_masked(monkeypatch, message, shown):
+    monkeypatch.setitem(connection.settings_dict, "PASSWORD", "from settings")
+
+    assert str(NoParameters(connection, OSError(message))).endswith(f"raised OSError: {shown}")
+
+
+def test_the_cause_is_logged_once_in_each_outage_even_after_another_error(caplog):
+    outage, error = Outage(logging.DEBUG), NoParameters(connection, OSError("no route"))
+    caplog.set_level(logging.WARNING, "django_pgqueue")
+
+    for first in (psycopg.OperationalError("terminated"), error):
+        for each in (first, error, error):
+            outage.failed(each)
+        outage.recovered()
+
+    assert ["no route" in message for message in caplog.messages] == [True, False] * 2
+
+
+@pytest.mark.parametrize("method", ["get_connection_params", "get_new_connection", "set_autocommit"])
+def test_only_the_fetch_is_recognized_among_the_steps_of_djangos_connect(fail, method):
+    fail(OSError("no route"), method)
+
+    failure = as_no_parameters(error_of_connecting())
+
+    assert (failure and failure.alias) == ("default" if method == "get_connection_params" else None)
+
+
+def test_an_invalid_setting_is_not_taken_for_a_failed_fetch(settings, monkeypatch):
+    settings.USE_TZ = False
+    monkeypatch.setitem(connection.settings_dict, "TIME_ZONE", "UTC")
+
+    error = error_of_connecting()
+
+    assert isinstance(error, ImproperlyConfigured) and as_no_parameters(error) is None
+
+
+def test_a_task_source_waits_for_a_token_but_not_after_other_errors(fail):
+    fail(OSError("no route"))
+
+    assert isinstance(sources._outage_behind(error_of_connecting()), NoParameters)
+    assert sources._outage_behind(OSError("no route")) is None
+
+
+def test_a_refused_login_is_recognized_without_a_token(fail):
+    error = psycopg.OperationalError("connection refused")
+    setattr(error, logins._ADDRESS, object())
+    fail(OSError("no route"))
+
+    assert logins.is_refused_login(error, "default")
+
+
+def test_a_poolers_mode_is_unknown_without_a_token(fail):
+    fail(OSError("no route"))
+
+    assert poolers.detect_mode("default") is None
+
+
+# ---- credentials that only get_new_connection() adds
+
+
+@pytest.fixture
+def late_user(monkeypatch):
+    connection.ensure_connection()
+    connect, user = DatabaseWrapper.get_new_connection, {"user": connection.connection.info.user}
+    monkeypatch.setattr(DatabaseWrapper, "get_new_connection", lambda self, given: connect(self, given | user))
+    monkeypatch.setitem(connection.settings_dict, "USER", "nobody_yet")
+
+
+@pytest.mark.usefixtures("late_user")
+def test_doctor_logs_in_as_a_worker_does():
+    [problem] = [problem for problem in examine("default") if problem.kind == "django_pgqueue.W010"]
+
+    assert "nobody_yet" in problem.text
+    assert (problem.severity, problem.remedy) == ("warning", LATE_CREDENTIALS_HINT)
+    assert may_add_credentials_late(connections["default"])
+
+
+@pytest.mark.usefixtures("late_user")
+def test_the_check_does_not_log_in_unless_django_has():
+    connection.close()
+
+    assert list(check_workers_can_log_in(databases=["default"])) == []
+
+
+def test_the_check_leaves_a_full_server_to_others(monkeypatch):
+    def refuse(**parameters):
+        raise psycopg.OperationalError("sorry, too many clients already")
+
+    connection.ensure_connection()
+    monkeypatch.setattr(psycopg, "connect", refuse)
+
+    assert list(check_workers_can_log_in(databases=["default"])) == []
+
+
+def test_djangos_backend_gets_no_advice():
+    connection.ensure_connection()
+
+    assert list(check_workers_can_log_in(databases=["default"])) == []
+    assert not may_add_credentials_late(connections["default"])

@@ -1,0 +1,1 @@
+"""A database backend that fetches its password, and `settings` that use it."""

@@ -1,0 +1,6 @@
+"""The settings of a worker whose backend fetches tokens."""
+
+from tests.settings import *  # noqa: F403
+from tests.settings import DATABASES
+
+DATABASES["default"]["ENGINE"] = "tests.support.token_backend"
