@@ -348,6 +348,16 @@ def test_startup_signals_are_sent_if_the_project_chooses_them(app):
     assert ("worker_signals" in hint, later, received) == (True, [], ["Europe/Berlin"])
 
 
+@pytest.mark.parametrize("name", ["worker_shutting_down", "worker_shutdown"])
+def test_doctor_names_the_signal_that_is_sent_at_shutdown(name):
+    from django_pgqueue.contrib.celery import doctor
+
+    with recording(getattr(signals, name)):
+        [hint] = [each.hint for each in doctor.list_differences() if f"signal {name} " in each.msg]
+
+    assert "use worker_process_shutdown" in hint
+
+
 def imported_names(path):
     for node in ast.walk(ast.parse(path.read_text())):
         if isinstance(node, ast.ImportFrom) and not node.level:

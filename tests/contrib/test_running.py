@@ -161,6 +161,15 @@ def test_progress_in_a_transaction_is_reported_as_hidden(caplog):
     assert f"{TASKS}.import_rows calls update_state() in a transaction" in caplog.text
 
 
+def test_the_pending_result_of_another_task_is_not_progress(caplog):
+    results._warn_about_progress.cache_clear()
+    result = tasks.store_pending.delay("another")
+
+    run_jobs()
+
+    assert (job_of(result).status, "update_state()" in caplog.text) == ("done", False)
+
+
 def test_an_eager_call_is_not_warned_about_its_progress(caplog):
     results._warn_about_progress.cache_clear()
 

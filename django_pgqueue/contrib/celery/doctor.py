@@ -297,6 +297,8 @@ def _signals(options: Options) -> Iterator[CheckMessage]:
         hint = f"To initialize a worker process, use worker_process_init. {with_worker_command(PROBE_HINT)}"
         if name in STARTUP_SIGNALS:
             hint = f"If they can run in each process, add {name!r} to broker_transport_options['worker_signals']."
+        elif name in ("worker_shutting_down", "worker_shutdown"):
+            hint = "To clean up when a worker process exits, use worker_process_shutdown."
         text = f"Celery's signal {name} is never sent, but it has receivers in {_listed(sorted(modules))}."
         yield Warning(text, hint=hint, id=f"{PREFIX}.W006")
 

@@ -44,7 +44,8 @@ def _patient(store: Callable[..., Any]) -> Callable[..., Any]:
             return call()
         if not is_in_transaction(alias):
             return outlast_outage(call) if state in states.ALL_STATES else call()
-        if state not in states.READY_STATES and current_task and not current_task.request.is_eager:
+        is_progress = state not in states.READY_STATES and state != states.PENDING  # The sender of a task stores that.
+        if is_progress and current_task and not current_task.request.is_eager:
             _warn_about_progress(current_task.name)
         return call()
 
