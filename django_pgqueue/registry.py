@@ -194,9 +194,39 @@ def _unreachable_hint(task_path: str) -> str:
         return " If you can't decorate the function where it is defined, call it from a task of your own."
     if _is_in_installed_app(module_name) or module_name == "__main__":
         return ""
+    if name_in_app := _name_in_installed_app(module_name):  # Django refuses two apps with the same label.
+        return f" Import its module as {name_in_app!r}, not as {module_name!r}."
     before, is_in_tasks, _ = f"{module_name}.".partition(".tasks.")
     package = before if is_in_tasks else module_name.rpartition(".")[0] or module_name
     return f" Add {package!r} to INSTALLED_APPS."
+
+
+def _name_in_installed_app(module_name: str) -> str | None:
+    """Return the name of a module's file in the innermost app that has it. Two import paths can lead to one file."""
+    file = _file_of(module_name)
+    for config in sorted(_project_apps(), key=lambda config: -len(config.path)):
+        if file is not None and file.is_relative_to(root := Path(config.path).resolve()):
+            parts = file.relative_to(root).with_suffix("").parts
+            if all(part.isidentifier() for part in parts):  # The app's folder may contain a virtual environment.
+                return ".".join([config.name, *parts]).removesuffix(".__init__")
+    return None
+
+
+def _file_of(module_name: str) -> Path | None:
+    file = getattr(sys.modules.get(module_name), "__file__", None)
+    return Path(file).resolve() if isinstance(file, str) else None
+
+
+def origin_of(task: Task) -> tuple[Path | str, str]:
+    """Return the file and the name of *task*. Its copies share them if its module is imported under several names."""
+    module_name, _, name = task.module_path.rpartition(".")
+    return _file_of(module_name) or module_name, name
+
+
+def describe_copies(tasks: Iterable[Task]) -> str:
+    """Return the cause and the remedy for *tasks* that have the same `origin_of`."""
+    names = " and as ".join(sorted({repr(task.module_path.rpartition(".")[0]) for task in tasks}))
+    return f"One module is imported as {names}. Import it only under the name that it has in its installed app."
 
 
 @receiver(setting_changed)

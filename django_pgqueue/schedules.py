@@ -349,16 +349,19 @@ def schedule(
         known = declared.get(own_name)
         # A reloaded module defines its functions again, which is not a duplicate.
         if known is not None and (known.task.func is task.func or known.task.module_path != task.module_path):
-            raise InvalidTaskOption(
-                f"There are two schedules {own_name!r}. Give this one, of {task.module_path}, a name of its own: "
-                "@schedule(..., name=...)."
-            )
+            raise InvalidTaskOption(f"There are two schedules {own_name!r}. {_duplicate_hint(known.task, task)}")
         declared[own_name] = Declared(own_name, routed, call, timing, tick_argument, policy, bool(overlap))
         if apps.ready and not registry.is_importing_tasks():
             declared_outside_tasks.add(own_name)
         return task
 
     return declare
+
+
+def _duplicate_hint(known: Task, task: Task) -> str:
+    if known.module_path != task.module_path and registry.origin_of(known) == registry.origin_of(task):
+        return registry.describe_copies([known, task])
+    return f"Give this one, of {task.module_path}, a name of its own: @schedule(..., name=...)."
 
 
 def job_columns(

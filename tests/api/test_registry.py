@@ -4,6 +4,7 @@ import shutil
 import sys
 from importlib import import_module
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from django.contrib.auth.models import Group, update_last_login
@@ -11,15 +12,17 @@ from django.core.mail import send_mail
 from django.views.decorators.debug import sensitive_variables
 
 import django_pgqueue
-from django_pgqueue import registry
+from django_pgqueue import registry, schedules
 from django_pgqueue.compat import InvalidTask
 from django_pgqueue.compat import Task as FrameworkTask
 from django_pgqueue.exceptions import TaskTimeout
 from django_pgqueue.testing import run_jobs
+from django_pgqueue.worker.child.startup.schedule_sync import read_schedules
 from tests.support.app import tasks
 from tests.support.helpers import InThread, enqueue, row
 
 TASK = "from django_pgqueue import task\n\n@task\ndef index():\n    return 'indexed'\n"
+SCHEDULED = "from django_pgqueue import schedule\n" + TASK.replace("@task", "@schedule({})\n@task")
 SEARCH = """
 from engine.apps import EngineConfig
 
@@ -41,6 +44,9 @@ PACKAGES = {
     "standalone.py": "from django.apps import AppConfig\n\nclass Config(AppConfig):\n    name = 'search'\n",
     "outsider/tasks.py": TASK,
     "outsider/jobs.py": TASK,
+    "folder/shop/tasks.py": SCHEDULED.format("every='1h'"),
+    "folder/shop/named.py": SCHEDULED.format("every='1h', name='hourly'"),
+    "folder/shop/jobs/__init__.py": TASK,
 }
 
 
@@ -109,6 +115,49 @@ def test_unreachable_task_suggests_installed_apps_entry(module, package, setting
 
     settings.INSTALLED_APPS = [*settings.INSTALLED_APPS, package]
     assert task.enqueue().id
+
+
+@pytest.fixture
+def shop_in_a_folder(packages, tmp_path, monkeypatch, settings):
+    """Install an app that can be imported both as ``shop`` and as ``folder.shop``."""
+    monkeypatch.syspath_prepend(tmp_path / "folder")
+    for name in [name for name in sys.modules if name.partition(".")[0] == "shop"]:
+        monkeypatch.delitem(sys.modules, name)
+    monkeypatch.setattr(schedules, "declared_outside_tasks", set())
+    settings.INSTALLED_APPS = [*settings.INSTALLED_APPS, "shop"]
+    with mock.patch.dict(schedules.declared, clear=True):
+        yield
+
+
+@pytest.mark.usefixtures("shop_in_a_folder")
+@pytest.mark.parametrize("module", ["shop.tasks", "shop.jobs"])
+def test_a_module_of_an_installed_app_must_be_imported_under_its_name(module):
+    with pytest.raises(InvalidTask, match=f"Import its module as '{module}', not as 'folder.{module}'.$"):
+        import_module(f"folder.{module}").index.enqueue()
+
+
+@pytest.mark.usefixtures("shop_in_a_folder")
+@pytest.mark.parametrize(("other_apps", "running"), [([], ["shop"]), (["folder"], ["shop", "folder.shop"])])
+def test_both_copies_of_a_schedule_are_warned_about_and_run_if_they_can(settings, caplog, other_apps, running):
+    settings.INSTALLED_APPS = [*settings.INSTALLED_APPS, *other_apps]
+    import_module("shop.tasks")
+    read_schedules("default", is_complete=False)
+    assert not caplog.text
+
+    import_module("folder.shop.tasks")
+    found = read_schedules("default", is_complete=False)
+
+    assert list(found.definitions) == [f"{package}.tasks.index" for package in running]
+    assert "more than once. One module is imported as 'folder.shop.tasks' and as 'shop.tasks'." in caplog.text
+    assert "INSTALLED_APPS" not in caplog.text
+
+
+@pytest.mark.usefixtures("shop_in_a_folder")
+def test_the_copy_of_a_named_schedule_is_not_told_to_take_another_name():
+    import_module("shop.named")
+
+    with pytest.raises(InvalidTask, match=r"two schedules 'hourly'\. One module is imported as"):
+        import_module("folder.shop.named")
 
 
 class Task:

@@ -7,6 +7,7 @@ The supervisor enqueues scheduled jobs, but it also renews leases, so it must no
 import logging
 import os
 import threading
+from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
@@ -14,7 +15,7 @@ from typing import Any, NamedTuple
 import psycopg
 
 from django_pgqueue import registry
-from django_pgqueue.compat import InvalidTask, task_backends
+from django_pgqueue.compat import InvalidTask, Task, task_backends
 from django_pgqueue.core.conf import Options
 from django_pgqueue.db.base import is_row_error
 from django_pgqueue.db.batches import write_isolating_errors
@@ -120,7 +121,19 @@ def read_schedules(backend: str, *, is_complete: bool) -> DeclaredSchedules:
     """Call this right after importing the tasks. The URLs or a job may import modules with further schedules."""
     for name, hint in dormant_schedule_modules(are_imported=True).items() if is_complete else ():
         logger.warning("The schedules in %s do not run because no tasks module imports it. %s", name, hint)
+    _warn_about_copies(backend)
     return DeclaredSchedules(definitions_of(backend), is_complete)
+
+
+def _warn_about_copies(backend: str) -> None:
+    """None of them is dropped, because its name may be the one that operators have changed or that has a history."""
+    copies: dict[tuple[object, str], dict[str, Task]] = defaultdict(dict)
+    for task in (schedule.task for schedule in declared.values() if schedule.task.backend == backend):
+        copies[registry.origin_of(task)][task.module_path] = task
+    for (_, name), tasks in copies.items():
+        if len(tasks) > 1:
+            text = "The task %s is scheduled more than once. %s"
+            logger.warning(text, name, registry.describe_copies(tasks.values()))
 
 
 def definitions_of(backend: str) -> dict[str, dict[str, Any]]:
