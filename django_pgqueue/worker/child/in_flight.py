@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from operator import attrgetter
 
 from django_pgqueue.core import clock
-from django_pgqueue.core.outcomes import Claim, ClaimedJob
+from django_pgqueue.core.outcomes import Claim, ClaimedJob, Succeeded
 from django_pgqueue.db.claim import EarlierAttempt
 from django_pgqueue.exceptions import Interruption
 from django_pgqueue.worker.ipc.claim_table import ClaimTable
@@ -32,6 +32,16 @@ class InFlightJobs:
     def unfinished(self) -> list[InFlightJob]:
         """Return the jobs that are running or waiting for a slot. Thread-safe."""
         return [job for job in list(self._jobs.values()) if job.attempted is None]
+
+    def unrecorded_successes(self) -> list[InFlightJob]:
+        """Return the jobs whose tasks have returned, but whose outcomes aren't known to be committed. Thread-safe."""
+        return [
+            job
+            for job in list(self._jobs.values())
+            if job.attempted is not None
+            and isinstance(job.attempted.outcome, Succeeded)
+            and not (job.attempted.is_finalized or job.is_lost)
+        ]
 
     # ---- from claim to finalization
 

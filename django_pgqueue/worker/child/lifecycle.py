@@ -62,6 +62,7 @@ SUPERVISOR_REPLY_SECONDS = 1.0
 PAUSED_TASKS_SECONDS = 0.05  # While a task is paused, a claim relies on a list of pauses that is at most this old.
 ALERT_SECONDS = 5.0  # The longest that the alerts about a crash delay the next child's first claim.
 INTERRUPT_GRACE_SECONDS = 2.0  # after the grace period, for interrupted tasks to exit and be finalized
+STOP_OVERDUE_SECONDS = 1.0  # A loop that is still waiting for the database this late may never get to shut down.
 
 
 class Child:
@@ -97,6 +98,7 @@ class Child:
         self._requests: deque[Callable[[], object]] = deque()
         self._stop_by = inf  # monotonic; the end of the grace period
         self._has_interrupted = False  # Whether the tasks that outlasted the grace period have been interrupted.
+        self._has_named_unrecorded = False
         self._is_suspect = False
         self._read_paused_tasks_at = 0.0
         # The supervisor's vital of the same name, as last seen. It is zero unless the worker is drained.
@@ -245,6 +247,8 @@ class Child:
         silent_failures.close_lost(renewed_at=self._claim_table.vital("claims_until") - self._config.lease)
         if self._session.is_waiting or self._login.session.is_waiting:
             self._claim_table.set_vitals(loop_alive_at=now)  # waiting for the database is not a hang; it has a timeout
+            if now > self._stop_by + STOP_OVERDUE_SECONDS:  # The child may be killed before that timeout.
+                self._name_unrecorded_successes()
         if self._is_suspect and self._deadlock.check(self.loop.jobs.unfinished()):
             self.loop.wakeup.wake()
 
@@ -355,7 +359,8 @@ class Child:
             return False
         if self._has_interrupted:
             return True
-        logger.info("The grace period expired with %d job(s) unfinished.", len(self.loop.jobs.claims))
+        if unfinished := self.loop.jobs.unfinished():
+            logger.info("The grace period expired with %d job(s) unfinished.", len(unfinished))
         if self._config.max_time is not None:
             self._warn_of_repeated_interruptions()
         self._has_interrupted = True
@@ -373,7 +378,18 @@ class Child:
                     job.row.task_path,
                 )
 
+    def _name_unrecorded_successes(self) -> None:
+        """Only this process knows that requeuing these jobs would repeat their work."""
+        if not self._has_named_unrecorded and (jobs := self.loop.jobs.unrecorded_successes()):
+            self._has_named_unrecorded = True
+            logger.error(
+                "These jobs succeeded, but that could not be recorded in time, so they may run again or become dead "
+                "letters: %s. If you use a database proxy, stop it after the worker.",
+                ", ".join(f"{job.row.id} ({job.row.task_path})" for job in jobs),
+            )
+
     def _shut_down(self) -> int:
+        self._name_unrecorded_successes()
         self._stats_sender.send()
         if self._stack_file is not None:
             for task in hung_tasks(self._slots.running()):
