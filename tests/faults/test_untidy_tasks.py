@@ -257,6 +257,16 @@ def test_a_process_pool_ends_with_its_child(start_worker, seconds):
     assert "Exit functions can use threads." in worker.log
 
 
+def test_a_process_pool_ends_if_its_task_is_interrupted_while_leaving_it(start_worker):
+    result = parts.leave_a_busy_process_pool.enqueue()
+    start_worker("--grace", "1", FRESH_CHILDREN="1", **OFTEN)
+    pid = int(wait_until(Mark.objects.first).made_by)
+
+    cancel_running(result.id)
+
+    wait_until(lambda: not is_alive(pid), "the pool's process to end")
+
+
 # ---- threads that aren't the worker's
 
 

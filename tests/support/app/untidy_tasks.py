@@ -422,6 +422,14 @@ async def wait_in_the_event_loop(wait, path):
 process_pool = cache(partial(ProcessPoolExecutor, 1))
 
 
+@task(max_attempts=1)
+def leave_a_busy_process_pool():
+    with ProcessPoolExecutor(1) as pool:
+        pid = pool.submit(os.getpid).result()
+        pool.submit(time.sleep, 600)
+        Mark.objects.create(note="pool", made_by=str(pid))
+
+
 @task
 def use_a_process_pool(seconds):
     pid = process_pool().submit(os.getpid).result()
