@@ -37,7 +37,7 @@ from django_pgqueue.core.formatting import AtLeast
 from django_pgqueue.core.states import Status
 from django_pgqueue.exceptions import JobBusy, JobKeyHeld
 from django_pgqueue.models import Job
-from django_pgqueue.models.calls import call_of, describe_doubt
+from django_pgqueue.models.calls import call_of, describe_doubt, describe_edited_time
 from django_pgqueue.models.dependencies import failed_dependencies_of
 from django_pgqueue.models.effects import holding_effect
 from django_pgqueue.models.pauses import missed_jobs_warning
@@ -473,7 +473,7 @@ class JobActionsAdmin(ReadOnlyAdmin):
         call = call_of(job)
         values = {"id": job.pk, "job_key": call.scrub(job.job_key or ""), "call": call}
         try:
-            with transaction.atomic(using=job._state.db), edit_warnings.collecting() as doubtful_calls:
+            with transaction.atomic(using=job._state.db), edit_warnings.collecting() as warnings:
                 if form is not None:
                     form.check_is_current(job)
                 result = getattr(job, action.name)(**options, by=operator_name(request))
@@ -489,8 +489,10 @@ class JobActionsAdmin(ReadOnlyAdmin):
             done_one = action.running_one if getattr(result, "running", 0) else action.done_one
             text, level = (done_one, messages.SUCCESS) if result else (action.skipped_one, messages.WARNING)
             self.message_user(request, text % {**values, "new_id": getattr(result, "pk", None)}, level)
-            for doubtful in doubtful_calls if result else ():
+            for doubtful in warnings.doubtful_calls if result else ():
                 self.message_user(request, f"{describe_doubt(doubtful)} {DOUBT_REMEDY}", messages.WARNING)
+            for time in sorted(warnings.times) if result else ():
+                self.message_user(request, describe_edited_time(time), messages.WARNING)
             return result
         return None
 

@@ -9,9 +9,11 @@ from inspect import Parameter, Signature
 from typing import Any, TypeVar
 from zoneinfo import ZoneInfo
 
+from django.utils import timezone
+
 from django_pgqueue.compat import Task
 
-from . import serialization
+from . import edit_warnings, serialization
 from .keys import CallKey, Keys, current_group
 from .serialization import layer_signatures, signature_of
 from .task_options import options_of
@@ -109,7 +111,17 @@ def _keep_types(old: Any, new: Any) -> Any:
         return [_keep_types(model(index, item), item) for index, item in enumerate(new)]
     if isinstance(old, Decimal) and isinstance(new, int | float) and not isinstance(new, bool):
         new = str(new)
-    return _in_zone_of(old, serialization.parse_like(old, new)) if isinstance(new, str) else new
+    return _read_like(old, new) if isinstance(new, str) else new
+
+
+def _read_like(old: Any, text: str) -> Any:
+    new = _in_zone_of(old, serialization.parse_like(old, text))
+    if isinstance(new, datetime) and new.tzinfo is not None:
+        # Commands and forms read any other time without an offset in the current zone.
+        has_offset = datetime.fromisoformat(text).tzinfo is not None
+        if not has_offset and new.utcoffset() != new.replace(tzinfo=timezone.get_current_timezone()).utcoffset():
+            edit_warnings.note_time(new)
+    return new
 
 
 def _in_zone_of(old: Any, new: Any) -> Any:

@@ -9,7 +9,7 @@ import json
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from datetime import date, time
+from datetime import date, datetime, time
 from functools import cached_property, lru_cache, partial
 from itertools import chain, repeat
 from typing import Any, NamedTuple
@@ -20,6 +20,7 @@ from django.utils.translation import gettext
 from django_pgqueue import registry
 from django_pgqueue.core.decorators import wrapped_functions
 from django_pgqueue.core.edit_warnings import DoubtfulCall
+from django_pgqueue.core.formatting import to_local_time
 from django_pgqueue.core.history import read_history
 from django_pgqueue.core.masking import MASK, Masker
 from django_pgqueue.core.serialization import read_signature, restore_call, restore_value
@@ -199,6 +200,15 @@ def describe_doubt(doubtful: DoubtfulCall) -> str:
         "changes the arguments, the job will fail."
     )
     return text % {"id": doubtful.job_id, "call": call, "reason": doubtful.reason}
+
+
+def describe_edited_time(edited: datetime) -> str:
+    """Return the warning about an argument that an edit has read in the time zone of its old value."""
+    text = gettext("A time without an offset was read in the time zone of the old value, as %(time)s.")
+    text %= {"time": f"{edited:%Y-%m-%d %H:%M:%S %Z}"}
+    with suppress(OverflowError):
+        text += " " + gettext("That is %(time)s.") % {"time": f"{to_local_time(edited):%Y-%m-%d %H:%M:%S %Z}"}
+    return text
 
 
 def with_json_text(

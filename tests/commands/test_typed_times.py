@@ -1,7 +1,8 @@
-"""A Unix time is never read as a delay, and commands accept the times that they print."""
+"""A Unix time is never read as a delay. Commands accept the times that they print, and say how they read others."""
 
 import re
 from datetime import UTC, datetime, timedelta
+from zoneinfo import ZoneInfo
 
 import pytest
 from django.core.management import CommandError
@@ -11,7 +12,8 @@ from django_pgqueue.core.times import parse_when
 from django_pgqueue.models import Job, Pause, TaskPause
 from django_pgqueue.overrides import list_overrides, override_limit
 from django_pgqueue.testing import run_jobs
-from tests.support.admin_pages import LIST, make_job, run_action
+from tests.support.admin_pages import LIST, make_job, messages_of, run_action
+from tests.support.app.action_tasks import refund
 from tests.support.app.buggy_tasks import wait_until_reset
 from tests.support.app.tasks import add
 
@@ -156,3 +158,59 @@ def test_only_utc_and_the_current_zone_are_known_by_name(settings):
     for text in ("2030-05-17 09:30 CST", "2030-05-17 09:30 CET", "2030-05-17 09:30 pm", "2030-05-17 09:30+02:00 UTC"):
         with pytest.raises(ValueError, match="Enter a date and time"):
             parse_when(text)
+
+
+@pytest.mark.parametrize(("text", "seconds"), [("14:30:00", 52_200), ("20300517", 20_300_517), ("1430", 1_430)])
+@pytest.mark.parametrize(("flag", "column"), [("--run-after", "available_at"), ("--expires", "expires_at")])
+def test_enqueue_says_what_became_of_a_duration_that_looks_like_a_time(pgqueue, settings, flag, column, text, seconds):
+    settings.TIME_ZONE = "Asia/Tokyo"
+
+    output = pgqueue("enqueue", add.module_path, "--args", "[1, 2]", flag, text)
+
+    job = Job.objects.get()
+    time = getattr(job, column)
+    assert output == f"Job {job.pk}.\n" and round((time - job.created_at).total_seconds()) == seconds
+    assert pgqueue.errors.startswith(f"Warning: {flag} {text} was read as a duration.")
+    assert pgqueue.errors.endswith(f" at {timezone.localtime(time):%Y-%m-%d %H:%M:%S} JST.\n")
+
+
+@pytest.mark.parametrize("text", ["0", "5m", "1 day, 14:30:00", "PT5M", "2090-05-17 09:30"])
+def test_enqueue_is_silent_about_a_time_that_is_clear(pgqueue, text):
+    pgqueue("enqueue", add.module_path, "--args", "[1, 2]", "--run-after", text)
+
+    assert pgqueue.errors == ""
+
+
+ZONE_WARNING = "A time without an offset was read in the time zone of the old value, as "
+
+
+@pytest.mark.parametrize(
+    ("zone", "text", "result"),
+    [
+        (UTC, "2030-05-17 09:30", "2030-05-17 09:30:00 UTC. That is 2030-05-17 11:30:00 CEST."),
+        (ZoneInfo("Asia/Tokyo"), "2030-05-17 09:30", "2030-05-17 09:30:00 JST. That is 2030-05-17 02:30:00 CEST."),
+        (UTC, "9999-12-31 23:59", "9999-12-31 23:59:00 UTC."),
+        (UTC, "2030-05-17 09:30+00:00", None),
+        (ZoneInfo("Europe/Berlin"), "2030-05-17 09:30", None),
+        (None, "2030-05-17 09:30", None),
+    ],
+)
+@pytest.mark.parametrize("option", ["--set=at={}", '--kwargs={{"at": "{}"}}'])
+def test_an_edit_says_once_if_it_has_read_a_time_in_another_zone(pgqueue, settings, option, zone, text, result):
+    settings.TIME_ZONE = "Europe/Berlin"
+    ids = [refund.enqueue(at=datetime(2030, 1, 1, tzinfo=zone)).id for _ in range(2)]
+
+    output = pgqueue("edit-waiting", *ids, option.format(text))
+
+    assert (output, pgqueue.errors) == ("2 edited\n", f"Warning: {ZONE_WARNING}{result}\n" if result else "")
+    assert refund.get_result(ids[0]).kwargs == {"at": datetime.fromisoformat(text).replace(tzinfo=zone)}
+
+
+def test_the_admin_says_if_it_has_read_a_time_in_another_zone(admin, settings):
+    settings.TIME_ZONE = "Europe/Berlin"
+    job_id = refund.enqueue(at=datetime(2030, 1, 1, tzinfo=UTC)).id
+
+    response = admin.post(f"{LIST}{job_id}/edit/", {"argument-at": "2030-05-17 09:30"}, follow=True)
+
+    text = f"{ZONE_WARNING}2030-05-17 09:30:00 UTC. That is 2030-05-17 11:30:00 CEST."
+    assert messages_of(response)[1:] == [("warning", text)]

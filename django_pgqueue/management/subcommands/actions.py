@@ -19,7 +19,7 @@ from django_pgqueue.core.times import likely_mistake
 from django_pgqueue.core.typed_values import check_clock_time
 from django_pgqueue.db.controls import actions
 from django_pgqueue.models import Job
-from django_pgqueue.models.calls import calls_by_id, describe_doubt
+from django_pgqueue.models.calls import calls_by_id, describe_doubt, describe_edited_time
 from django_pgqueue.models.dependencies import failed_dependencies_of
 from django_pgqueue.models.pauses import missed_jobs_warning
 from django_pgqueue.models.querysets import Changed, JobQuerySet, reschedule_and_count, times_to_keep
@@ -139,7 +139,7 @@ def change_jobs(name: str, command: Invocation) -> None:
     jobs = _selection(command, JOB_ACTIONS[name])
     missing = len(ids) - jobs.count() if ids else 0
     try:
-        with command.reporting_stop(), edit_warnings.collecting() as doubtful_calls:
+        with command.reporting_stop(), edit_warnings.collecting() as warnings:
             changed, details = _apply(name, command, jobs.dry_run() if command.is_dry_run else jobs)
     except ValueError as error:
         raise CommandError(_without_secrets(command, str(error))) from error
@@ -155,8 +155,10 @@ def change_jobs(name: str, command: Invocation) -> None:
             command.print(_brought_forward_text(command, count))
         if name == "edit" and changed.skipped:
             command.note("To change a job that is still waiting, use edit-waiting.")
-    for call in doubtful_calls if changed else ():
+    for call in warnings.doubtful_calls if changed else ():
         command.note(f"Warning: {describe_doubt(call)} To correct it, give the complete --args and --kwargs.")
+    for time in sorted(warnings.times) if changed else ():
+        command.note(f"Warning: {describe_edited_time(time)}")
     _warn_about_paused_tasks(command, JOB_ACTIONS[name])
     if changed.changed < min(len(ids), command.options.get("limit") or len(ids)):
         raise SystemExit(1)

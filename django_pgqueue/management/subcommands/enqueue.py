@@ -9,10 +9,13 @@ from django.core.management.base import CommandError
 from django_pgqueue import registry
 from django_pgqueue.compat import InvalidTask, Task, TaskResultDoesNotExist
 from django_pgqueue.core.annotations import in_current_time_zone, with_annotated_types
+from django_pgqueue.core.backends import our_backends
+from django_pgqueue.core.formatting import to_local_time
 from django_pgqueue.core.parsing import parse_choice, parse_duration, parse_integer, parse_json
 from django_pgqueue.core.serialization import check_call
-from django_pgqueue.core.times import check_year, parse_datetime
+from django_pgqueue.core.times import check_year, is_bare_number, is_time_of_day, parse_datetime
 from django_pgqueue.exceptions import PgQueueError
+from django_pgqueue.models import Job
 from django_pgqueue.models.task_paths import task_hint, task_paths
 
 from ..arguments import Merge, add_option, parsed_by
@@ -67,12 +70,13 @@ def add_subcommands(subparsers: Any) -> None:
     )
 
 
-def _parse_time(text: str, name: str) -> datetime | float:
-    """Return a date and time, by default in the current time zone, or the seconds of a duration."""
+def _parse_time(text: str, name: str) -> datetime | str:
+    """Return a date and time, by default in the current time zone, or *text* if it is a duration."""
     if timestamp := parse_datetime(text):
         check_year(timestamp)
         return in_current_time_zone(timestamp)
-    return parse_duration(text, name)
+    parse_duration(text, name)
+    return text
 
 
 def _parse_policy(text: str, name: str) -> str:
@@ -93,12 +97,33 @@ def enqueue(command: Invocation) -> None:
         raise CommandError(str(error)) from error
     if command.backend.alias not in ("default", task.backend):
         command.note(f"Warning: --backend doesn't apply here. The task has its own backend, {task.backend!r}.")
+    _warn_about_times(command, task, result.id)
     text = (
         f"Job {result.id}."
         if getattr(result, "created", True)
         else f"Job {result.id} has the same key and has not finished yet. No new job was enqueued."
     )
     command.print_rows([{"id": result.id, "task": options["task"], "text": text}])
+
+
+def _warn_about_times(command: Invocation, task: Task, result_id: str) -> None:
+    """Say which time has resulted from a duration that may have been meant as a time of day or a date."""
+    database = next((each.database for each in our_backends() if each.alias == task.backend), None)
+    for name, flag, column, verb in (
+        ("run_after", "--run-after", "available_at", "is due"),
+        ("expires", "--expires", "expires_at", "expires"),
+    ):
+        if database is None or not _may_mean_a_time(text := command.options[name]):
+            continue
+        if time := Job.objects.using(database).filter(pk=result_id).values_list(column, flat=True).first():
+            command.note(
+                f"Warning: {flag} {text.strip()} was read as a duration. "
+                f"Job {result_id} {verb} at {to_local_time(time):%Y-%m-%d %H:%M:%S %Z}."
+            )
+
+
+def _may_mean_a_time(value: object) -> bool:
+    return isinstance(value, str) and (is_time_of_day(value) or is_bare_number(value)) and parse_duration(value) > 0
 
 
 def _find(name: str) -> Task:
