@@ -5,6 +5,7 @@ The view permission shows everything about a job except its secrets. Jobs cannot
 the actions in `admin.actions`.
 """
 
+from functools import partial
 from typing import Any
 
 from django.contrib import admin, messages
@@ -24,7 +25,7 @@ from django_pgqueue.core.formatting import format_count
 from django_pgqueue.core.states import LIVE, WAITING, Status
 from django_pgqueue.exceptions import NoStack
 from django_pgqueue.models import Job
-from django_pgqueue.models.calls import call_of
+from django_pgqueue.models.calls import PREVIEW_BYTES, call_of
 from django_pgqueue.models.search import GROUP_PREFIX, Search
 from django_pgqueue.models.slices import SearchResult, has_id
 from django_pgqueue.models.statuses import stored_statuses
@@ -38,6 +39,7 @@ from .job_columns import JobColumnsAdmin
 from .job_pages import dead_letters, groups, overrides, paused_tasks, task_stats
 from .rendering import job_detail, job_links, job_summary, tracebacks
 from .rendering.display import status_html
+from .visible_jobs import visible_calls
 
 MAX_CHANGED_MATCHES = 100_000  # of a text search, whose IDs are sent with each batch
 MATCHES = "pgqueue_matches"  # the request's attribute for the result of its text search
@@ -197,6 +199,7 @@ class JobAdmin(JobActionsAdmin, JobColumnsAdmin):
         )
         error_class = failure.error_class if failure else last_error.partition(":")[0][:100]
         pauses = paused_queues.active_pauses(self.database) if job.status in WAITING else []
+        read_calls = partial(visible_calls, self, request, max_bytes=PREVIEW_BYTES)
         return {
             "title": call.format(job_detail.SHOWN_CALL_CHARS),
             "subtitle": None,
@@ -212,8 +215,8 @@ class JobAdmin(JobActionsAdmin, JobColumnsAdmin):
             "arguments": job_detail.arguments(call),
             "metadata": job_detail.metadata(call),
             "result": job_detail.result(job, call),
-            "dependencies": job_detail.dependencies(job, list_url, now),
-            "dependents": job_detail.dependents(job, list_url, now),
+            "dependencies": job_detail.dependencies(job, list_url, now, read_calls),
+            "dependents": job_detail.dependents(job, list_url, now, read_calls),
             "details": list(job_detail.details(job, call, list_url, worker)),
             "timeline": job_detail.timeline(job),
             "history": job_detail.history(job, call, list_url, now),
@@ -242,7 +245,7 @@ class JobAdmin(JobActionsAdmin, JobColumnsAdmin):
             return HttpResponseNotAllowed(["GET"])
         if not self.has_view_permission(request):
             raise PermissionDenied
-        causes, scanned = dead_letters.groups(connections[self.database])
+        causes, scanned = dead_letters.groups(connections[self.database], partial(visible_calls, self, request))
         context = {
             **self.page_context(request, gettext("Dead letters")),
             "groups": causes[: dead_letters.SHOWN_GROUPS],

@@ -129,7 +129,8 @@ class _Checks:
             self._unscheduled.append(backend.alias)
             self._found.append(jobs.schedules_off(backend.alias))
         self._found += workers.blocked_event_loops(live)
-        self._found += workers.drained_workers(live)
+        if any(worker.is_drained for worker in live):
+            self._found += workers.drained_workers(live, health.draining_workers(self._connection))
         has_middleware = bool(backend.settings.middleware)
         self._found += releases.outdated_workers(self._connection, scope, live, has_middleware=has_middleware)
 

@@ -33,6 +33,7 @@ class Failures(NamedTuple):
     error_name: str
     capped_failures: int
     last_attempt_id: int | None
+    last_failed_at: float
 
 
 def failing_tasks(tasks: Sequence[FailingTask]) -> Iterator[Problem]:
@@ -64,7 +65,13 @@ def failing_tasks(tasks: Sequence[FailingTask]) -> Iterator[Problem]:
 
 def _subject(task: FailingTask) -> Failures:
     return Failures(
-        task.task_path, task.error_class, task.http_status, task.error_name, task.capped_failures, task.last_attempt_id
+        task.task_path,
+        task.error_class,
+        task.http_status,
+        task.error_name,
+        task.capped_failures,
+        task.last_attempt_id,
+        task.last_failed_at,
     )
 
 
@@ -105,10 +112,11 @@ def _allowed_seconds(job: LongJob) -> float:
 
 
 def unknown_task(job: JobOfUnknownTask, backend: str) -> Problem:
+    reason = job.reason.rstrip(".")
     text = gettext("No worker could run job %(job)s in queue %(queue)s (%(reason)s).") % {
         "job": job.id,
         "queue": quoted(job.queue_name),
-        "reason": job.reason.rstrip("."),
+        "reason": reason,
     }
     task = exact_name(job.task_path)
     remedy = gettext(
@@ -116,7 +124,8 @@ def unknown_task(job: JobOfUnknownTask, backend: str) -> Problem:
         "permanently, cancel its remaining jobs: %(command)s"
     )
     command = manage_command("pgqueue cancel", backend=backend, task=task)
-    return Problem("unknown_task", Severity.ERROR, text, remedy, jobs_page(task=task)).with_command(command)
+    problem = Problem("unknown_task", Severity.ERROR, text, remedy, jobs_page(task=task), subject=(job.id, reason))
+    return problem.with_command(command)
 
 
 def dead_letters(count: int, last_at: datetime) -> Problem:

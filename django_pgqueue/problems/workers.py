@@ -1,6 +1,6 @@
 """Problems with workers: none running, a lost worker, a drained one, a stalled control loop, or an unserved queue."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 
 from django.utils.translation import gettext, ngettext
 
@@ -76,20 +76,28 @@ def _unserved(text: str, workers: Sequence[ReportedWorker], queue_names: Sequenc
     return Problem("unserved_queue", Severity.ERROR, text, remedy, WORKERS_PAGE).with_command(command)
 
 
-def drained_workers(workers: Sequence[ReportedWorker]) -> Iterator[Problem]:
-    """Yield a notice if an operator has drained any of the *workers*."""
-    if drained := sorted(worker.name for worker in workers if worker.is_drained):
-        remedy = gettext("A drain lasts until the worker is resumed or restarted.")
-        text = describe_drained(drained)
-        yield Problem("drained_worker", Severity.INFO, text, remedy, WORKERS_PAGE, subject=tuple(drained))
+def drained_workers(workers: Sequence[ReportedWorker], draining: Collection[str]) -> Iterator[Problem]:
+    """Yield a notice about the drained *workers* that are still *draining*, and one about the others."""
+    drained = sorted(worker.name for worker in workers if worker.is_drained)
+    if busy := [name for name in drained if name in draining]:
+        text = ngettext(
+            "Worker %(workers)s is draining: it finishes its jobs and claims no more.",
+            "Workers %(workers)s are draining: they finish their jobs and claim no more.",
+            len(busy),
+        )
+        yield _drain_notice(text % {"workers": names(busy)})
+    if idle := [name for name in drained if name not in draining]:
+        text = ngettext(
+            "Worker %(workers)s is drained and claims no jobs.",
+            "Workers %(workers)s are drained and claim no jobs.",
+            len(idle),
+        )
+        yield _drain_notice(text % {"workers": names(idle)})
 
 
-def describe_drained(worker_names: Sequence[str]) -> str:
-    return ngettext(
-        "Worker %(workers)s is drained and claims no jobs.",
-        "Workers %(workers)s are drained and claim no jobs.",
-        len(worker_names),
-    ) % {"workers": names(worker_names)}
+def _drain_notice(text: str) -> Problem:
+    remedy = gettext("A drain lasts until the worker is resumed or restarted.")
+    return Problem("drained_worker", Severity.INFO, text, remedy, WORKERS_PAGE)
 
 
 def _runworker_command(scope: Scope, queue_name: str | None = None) -> str:

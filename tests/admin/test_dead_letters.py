@@ -2,6 +2,7 @@
 
 import re
 from datetime import timedelta
+from functools import partial
 
 import pytest
 from django.db import connection
@@ -10,6 +11,7 @@ from django.utils import timezone
 
 from django_pgqueue.admin.job_pages import dead_letters
 from django_pgqueue.models import Job, querysets
+from django_pgqueue.models.calls import calls_by_id
 from tests.support.admin_pages import (
     LIST,
     NOON,
@@ -27,6 +29,10 @@ from tests.support.admin_pages import (
 PAGE = f"{LIST}dead-letters/"
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("in_english")]
+
+
+def causes():
+    return dead_letters.groups(connection, partial(calls_by_id, None))[0]
 
 
 def make_dead_letters(count, *, start=NOON, task_path="tests.support.app.tasks.add", **attempt):
@@ -71,7 +77,7 @@ def test_dead_letter_without_attempts_is_listed_and_linked(admin):
     job = make_job("failed")
     make_dead_letters(1)
 
-    [group] = [group for group in dead_letters.groups(connection)[0] if not group.error_class]
+    [group] = [group for group in causes() if not group.error_class]
     response = admin.get(LIST + group.query)
 
     assert shown_ids(response) == [job.pk]
@@ -84,7 +90,7 @@ def test_group_links_to_its_jobs(admin):
     make_attempt(make_job("pending", task_path=letters[0].task_path), fingerprint="a")
 
     page = text_of(admin.get(PAGE))
-    [link] = [group.query for group in dead_letters.groups(connection)[0] if group.jobs == 2]
+    [link] = [group.query for group in causes() if group.jobs == 2]
     response = admin.get(LIST + link)
 
     assert f'href="{LIST}{link}"'.replace("&", "&amp;") in page
@@ -98,7 +104,7 @@ def test_group_is_requeued_in_batches_after_confirmation(admin, monkeypatch):
     for letter in Job.objects.bulk_create(letters):
         make_attempt(letter, fingerprint="a")
     [other] = make_dead_letters(1, fingerprint="b")
-    [group, _] = dead_letters.groups(connection)[0]
+    [group, _] = causes()
 
     asked = admin.post(LIST + group.query, {"action": "requeue", "_selected_action": "0", "select_across": "1"})
     with CaptureQueriesContext(connection) as statements:
@@ -189,7 +195,9 @@ def test_page_requires_view_permission(make_staff, client):
 
 def test_page_reads_backend_database(admin, settings, monkeypatch):
     asked = []
-    monkeypatch.setattr(dead_letters, "groups", lambda connection: asked.append(connection.alias) or ([], 0))
+    monkeypatch.setattr(
+        dead_letters, "groups", lambda connection, read_calls: asked.append(connection.alias) or ([], 0)
+    )
     settings.TASKS = {"default": {**settings.TASKS["default"], "OPTIONS": {"DATABASE": "other"}}}
 
     admin.get(PAGE)

@@ -1,6 +1,7 @@
 """How the overview presents problems: the card of failing tasks, folded remedies, pauses and drains."""
 
 import re
+from datetime import timedelta
 from html import unescape
 
 import pytest
@@ -52,6 +53,27 @@ def test_failing_tasks_share_a_card_and_show_the_latest_message_of_each_error(vi
 
     assert failures(viewer) == ["export 2x OSError: disk full", "export 1x HTTPError (503): busy", "mail 1x OSError"]
     assert section(viewer).count("Failing tasks") == 1
+
+
+@pytest.mark.parametrize("use_tz", [True, False])
+def test_each_failing_task_says_when_it_last_failed(viewer, settings, use_tz):
+    settings.USE_TZ, settings.TIME_ZONE = use_tz, "Europe/Berlin"
+    for task_path, minutes in [("shop.a", 55), ("shop.a", 50), ("shop.b", 20), ("shop.c", -10)]:
+        fail(task_path).failed_attempts.update(ended_at=timezone.now() - timedelta(minutes=minutes))
+
+    lines = re.findall(r'class="pgqueue-last-failed">(.*?)</span>', section(viewer))
+
+    assert [without_tags(each) for each in lines] == [
+        "last failed 50 minutes ago",
+        "last failed 20 minutes ago",
+        "last failed just now",
+    ]
+
+
+def test_the_problems_come_before_the_chart(viewer):
+    page = text_of(viewer.get(OVERVIEW))
+
+    assert page.index('id="pgqueue-now"') < page.index('id="pgqueue-hour"')
 
 
 def test_a_count_that_may_be_too_low_is_marked(viewer, monkeypatch):
@@ -227,6 +249,14 @@ def test_a_worker_is_draining_until_its_jobs_have_finished(viewer, busy, lines):
         make_job("running", claimed_by=f"{name}:7:token/1")
 
     assert [line for line in summaries(section(viewer)) if "drain" in line] == lines
-    assert [problem.text for problem in problems("drained_worker")] == [
-        "Workers 'a', 'b' are drained and claim no jobs."
-    ]
+    assert [problem.text for problem in problems("drained_worker")] == lines
+
+
+def test_doctor_calls_a_worker_draining_until_it_has_stopped_claiming(pgqueue):
+    make_worker("a", drained_at=timezone.now())
+    make_worker("ab", drained_at=timezone.now(), is_claiming=False)
+    make_job("running", claimed_by="abc:7:token/1")
+
+    output = pgqueue("doctor", code=None)
+
+    assert "Worker 'a' is draining" in output and "Worker 'ab' is drained" in output

@@ -16,9 +16,9 @@ from django.utils.text import Truncator
 
 from django_pgqueue import registry
 from django_pgqueue.admin.rendering.display import breakable, relative_time
+from django_pgqueue.admin.visible_jobs import CallReader
 from django_pgqueue.core.states import Status
 from django_pgqueue.db.base import Connection, fetch
-from django_pgqueue.models.calls import calls_by_id
 from django_pgqueue.models.search import UNKNOWN_FINGERPRINT, with_last_error
 from django_pgqueue.models.task_paths import exact_name
 
@@ -146,15 +146,16 @@ class Cause(NamedTuple):
         return f"?{urlencode(values)}"
 
 
-def groups(connection: BaseDatabaseWrapper) -> tuple[list[Cause], int]:
+def groups(connection: BaseDatabaseWrapper, read_calls: CallReader) -> tuple[list[Cause], int]:
     """Return up to SHOWN_GROUPS + 1 groups, largest first, and the number of dead letters scanned."""
     parameters = {"scanned": SCANNED_JOBS, "groups": SHOWN_GROUPS + 1, "unknown": UNKNOWN_FINGERPRINT}
     rows = fetch(connection, GROUPS_SQL, parameters)
-    return _without_secrets(connection.alias, [Cause(*row[:-1]) for row in rows]), rows[0][-1] if rows else 0
+    return _with_permitted_messages([Cause(*row[:-1]) for row in rows], read_calls), rows[0][-1] if rows else 0
 
 
-def _without_secrets(alias: str, found: list[Cause]) -> list[Cause]:
-    calls = calls_by_id(alias, [group.example_id for group in found])
+def _with_permitted_messages(found: list[Cause], read_calls: CallReader) -> list[Cause]:
+    """Mask each message, or leave it out if the user may not see its job."""
+    calls = read_calls([group.example_id for group in found])
     return [
         group._replace(message=calls[group.example_id].scrub(group.message) if group.example_id in calls else "")
         for group in found

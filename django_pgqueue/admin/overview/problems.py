@@ -7,6 +7,8 @@ The lines also show details that `find_problems` doesn't read. A detail is left 
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
+from datetime import UTC, datetime
+from functools import partial
 from hashlib import sha256
 from typing import Any, NamedTuple
 
@@ -15,25 +17,24 @@ from django.http import HttpRequest
 from django.utils.functional import cached_property
 from django.utils.html import format_html
 from django.utils.text import Truncator
-from django.utils.translation import ngettext
 
 from django_pgqueue import registry
 from django_pgqueue.admin.action_labels import REQUEUE
 from django_pgqueue.admin.action_names import for_failed_jobs
 from django_pgqueue.admin.actions import JobActionsAdmin
 from django_pgqueue.admin.locked_tables import unless_locked
-from django_pgqueue.admin.rendering import worker_load
-from django_pgqueue.admin.rendering.display import copyable
+from django_pgqueue.admin.rendering.display import copyable, relative_time
+from django_pgqueue.admin.visible_jobs import visible_calls
 from django_pgqueue.core.formatting import format_count
 from django_pgqueue.core.states import Status
 from django_pgqueue.db.monitoring import backlog
-from django_pgqueue.models import Job, JobAttempt, Worker
-from django_pgqueue.models.calls import CALL_COLUMNS, PREVIEW_BYTES, call_of, with_json_text
+from django_pgqueue.models import JobAttempt
+from django_pgqueue.models.calls import PREVIEW_BYTES, Call
 from django_pgqueue.models.statuses import ready_ids
-from django_pgqueue.problems import workers
-from django_pgqueue.problems.problem import Link, Problem, names
+from django_pgqueue.problems.problem import Link, Problem
 
 ONE_LINE_KINDS = ("failing_task", "paused_queue", "paused_task", "paused_group", "limit_override", "drained_worker")
+QUOTING_KINDS = ("unknown_task", "refused_job")  # Their subject is a job's ID, and its error as the text quotes it.
 SHOWN_MESSAGES = 100  # Masking one needs the arguments of its job.
 SHOWN_MESSAGE_CHARS = 200
 
@@ -45,6 +46,7 @@ class Failure(NamedTuple):
     attempts: str
     error: str
     message: str
+    last_failed: str
 
 
 class ProblemRow(NamedTuple):
@@ -92,14 +94,13 @@ class ProblemList:
         seen: Counter[str] = Counter()
         for problem in self._problems:
             key = _key(problem)
-            for text in self._texts(problem):
-                seen[key] += 1
-                yield self._row(problem, text, f"pgqueue-problem-{key}-{seen[key]}")
+            seen[key] += 1
+            yield self._row(problem, f"pgqueue-problem-{key}-{seen[key]}")
 
-    def _row(self, problem: Problem, text: str, row_id: str) -> ProblemRow:
+    def _row(self, problem: Problem, row_id: str) -> ProblemRow:
         is_one_line = problem.kind in ONE_LINE_KINDS
         return ProblemRow(
-            text=text,
+            text=self._text(problem),
             remedy=_remedy_html(problem),
             severity=problem.severity,
             url=self._url_of(problem.link),
@@ -124,26 +125,26 @@ class ProblemList:
         if (task := _subject(problem, "failing_task")) is None:
             return None
         message = Truncator(self._messages.get(task.last_attempt_id, "")).chars(SHOWN_MESSAGE_CHARS)
-        return Failure(registry.name_of(task.task_path), format_count(task.capped_failures), task.error_name, message)
+        now = datetime.now(UTC)  # The database's clock may be ahead.
+        last_failed = relative_time(min(datetime.fromtimestamp(task.last_failed_at, UTC), now), now)
+        name = registry.name_of(task.task_path)
+        return Failure(name, format_count(task.capped_failures), task.error_name, message, last_failed)
 
     @cached_property
     def _messages(self) -> dict[int, str]:
         """The masked messages by attempt ID, of those jobs whose page the user may open."""
-        attempts, jobs = unless_locked(self._database, self._read_attempts) or ([], [])
-        may_open = self._job_admin.has_view_or_change_permission
-        calls = {job.pk: call_of(job) for job in jobs if may_open(self._request, job)}
+        attempts = unless_locked(self._database, self._read_attempts) or []
+        calls = self._visible_calls([job_id for _, job_id, _ in attempts])
         return {
             attempt_id: calls[job_id].scrub(message)
             for attempt_id, job_id, message in attempts
             if job_id in calls and calls[job_id].is_complete
         }
 
-    def _read_attempts(self) -> tuple[list[tuple[int, int, str]], list[Job]]:
+    def _read_attempts(self) -> list[tuple[int, int, str]]:
         ids = [task.last_attempt_id for problem in self._problems if (task := _subject(problem, "failing_task"))]
         attempts = JobAttempt.objects.using(self._database).filter(pk__in=ids[:SHOWN_MESSAGES])
-        found = list(attempts.values_list("pk", "job_id", "message"))
-        jobs = self._job_admin.get_queryset(self._request).filter(pk__in=[job_id for _, job_id, _ in found])
-        return found, list(with_json_text(jobs.order_by(), PREVIEW_BYTES, CALL_COLUMNS))
+        return list(attempts.values_list("pk", "job_id", "message"))
 
     # Paused tasks
 
@@ -156,32 +157,18 @@ class ProblemList:
         database = self._database
         return unless_locked(database, lambda: backlog.read(connections[database], ready_ids(database)))
 
-    # Drains
+    # Errors that a problem quotes
 
-    def _texts(self, problem: Problem) -> list[str]:
-        """A drain has one text for the workers that still have jobs, and one for the others."""
-        drained = _subject(problem, "drained_worker") or []
-        busy = [name for name in drained if name in self._draining]
-        if not busy:
-            return [problem.text]
-        idle = [name for name in drained if name not in busy]
-        draining = ngettext(
-            "Worker %(workers)s is draining: it finishes its jobs and claims no more.",
-            "Workers %(workers)s are draining: they finish their jobs and claim no more.",
-            len(busy),
-        )
-        return [draining % {"workers": names(busy)}, *([workers.describe_drained(idle)] if idle else [])]
+    def _text(self, problem: Problem) -> str:
+        """Return the text of *problem*, without the error of a job that the user may not see."""
+        if problem.kind not in QUOTING_KINDS or (subject := _subject(problem, problem.kind)) is None:
+            return problem.text
+        job_id, error = subject
+        return problem.text if job_id in self._visible_calls([job_id]) else problem.text.replace(f" ({error})", "")
 
-    @cached_property
-    def _draining(self) -> set[str]:
-        """The names of the workers that the table of workers shows as draining."""
-        drained = Worker.objects.using(self._database).with_silence().filter(drained_at__isnull=False)
-        counts = worker_load.count_running(self._database)
-        return {
-            worker.name
-            for worker in unless_locked(self._database, lambda: list(drained)) or []
-            if worker.state(has_jobs=counts is None or counts[worker.name] > 0) == "draining"
-        }
+    def _visible_calls(self, ids: list[int]) -> dict[int, Call]:
+        read = partial(visible_calls, self._job_admin, self._request, ids, PREVIEW_BYTES)
+        return unless_locked(self._database, read) or {}
 
 
 def _subject(problem: Problem, kind: str) -> Any:

@@ -10,16 +10,14 @@ from django.db import models
 from django.utils.html import format_html
 from django.utils.translation import gettext, pgettext
 
+from django_pgqueue.admin.visible_jobs import CallReader
 from django_pgqueue.core.formatting import format_duration, format_exact_duration
 from django_pgqueue.core.states import Status
 from django_pgqueue.core.typed_values import TYPES
 from django_pgqueue.models import Job, JobAttempt
 from django_pgqueue.models.calls import (
-    CALL_COLUMNS,
-    PREVIEW_BYTES,
     UNREADABLE,
     Call,
-    call_of,
     format_value,
     json_columns,
     stored_json,
@@ -132,24 +130,30 @@ def details(job: Job, call: Call, list_url: str, worker: str = "") -> Iterator[F
     yield from (fact for fact in optional if fact.value)
 
 
-def dependencies(job: Job, list_url: str, now: datetime) -> dict[str, Any] | None:
+def dependencies(job: Job, list_url: str, now: datetime, read_calls: CallReader) -> dict[str, Any] | None:
     """Return the *counts* of the jobs that *job* depends on, and some of those *jobs*, failed ones first."""
     if job.on_dependency_failure is None:
         return None
     counts = dependency_counts(job)
-    failed = _related(failed_dependencies_of(job), list_url, now) if counts.failed else []
-    return {"counts": counts, "jobs": failed or _related(dependencies_of(job), list_url, now)}
+    failed = _related(failed_dependencies_of(job), list_url, now, read_calls) if counts.failed else []
+    return {"counts": counts, "jobs": failed or _related(dependencies_of(job), list_url, now, read_calls)}
 
 
-def dependents(job: Job, list_url: str, now: datetime) -> list[Fact]:
-    return _related(dependents_of(job), list_url, now)
+def dependents(job: Job, list_url: str, now: datetime, read_calls: CallReader) -> list[Fact]:
+    return _related(dependents_of(job), list_url, now, read_calls)
 
 
-def _related(jobs: models.QuerySet, list_url: str, now: datetime) -> list[Fact]:
-    rows = with_json_text(jobs.order_by(), PREVIEW_BYTES, CALL_COLUMNS)[:SHOWN_RELATED_JOBS]
-    return [
-        Fact(status_html(job, now), job_link(list_url, job.pk, call_of(job).format(SHOWN_CALL_CHARS))) for job in rows
-    ]
+def _related(jobs: models.QuerySet, list_url: str, now: datetime, read_calls: CallReader) -> list[Fact]:
+    """Of a job that the user may not see, show only the status and the ID."""
+    rows = list(jobs.order_by().defer(*json_columns(Job))[:SHOWN_RELATED_JOBS])
+    calls = read_calls([job.pk for job in rows])
+
+    def describe(job_id: int) -> str:
+        if job_id not in calls:
+            return gettext("job %(id)d") % {"id": job_id}
+        return job_link(list_url, job_id, calls[job_id].format(SHOWN_CALL_CHARS))
+
+    return [Fact(status_html(job, now), describe(job.pk)) for job in rows]
 
 
 def history(job: Job, call: Call, list_url: str, now: datetime) -> list[dict[str, Any]]:

@@ -94,7 +94,8 @@ WITH latest AS MATERIALIZED ({attempts}), recent AS (
 SELECT task_path, error_class, count(*), {is_truncated},
        count(*) FILTER (WHERE is_last AND status = 'failed'),
        min(ended_at), array_agg(DISTINCT fingerprint),
-       (SELECT backend FROM django_pgqueue_job WHERE id = max(failure.job_id)), max(failure.id)
+       (SELECT backend FROM django_pgqueue_job WHERE id = max(failure.job_id)), max(failure.id),
+       date_part('epoch', max(ended_at))
   FROM failure
  WHERE task_path IS NOT NULL
  GROUP BY task_path, error_class, substring(fingerprint FROM '-[0-9]{{3}}$')  -- an HTTP status
@@ -295,6 +296,16 @@ SELECT count(*)
    AND starts_with(claimed_by, %(name)s)
 """
 
+# The workers whose `Worker.state` is "draining", if they are alive.
+DRAINING_SQL = """
+SELECT name
+  FROM django_pgqueue_worker
+ WHERE drained_at IS NOT NULL
+   AND (is_claiming OR EXISTS (
+            SELECT FROM django_pgqueue_job WHERE status = 'running' AND starts_with(claimed_by, name || ':')
+       ))
+"""
+
 
 class ReportedWorker(NamedTuple):
     """
@@ -349,6 +360,11 @@ def count_running_of(connection: Connection, worker: ReportedWorker) -> int:
     return fetch(connection, RUNNING_OF_SQL, {"name": f"{worker.name}:"})[0][0]
 
 
+def draining_workers(connection: Connection) -> set[str]:
+    """Return the names of the drained workers that still have jobs, or have not yet stopped claiming."""
+    return {name for (name,) in fetch(connection, DRAINING_SQL, {})}
+
+
 def count_due(connection: Connection, ranges: Sequence[QueueRange]) -> dict[str, int]:
     """Return the number of due jobs in each queue of *ranges*, capped at COUNT_LIMIT."""
     parameters = {**_range_arrays(ranges), "limit": COUNT_LIMIT}
@@ -371,6 +387,7 @@ class FailingTask(NamedTuple):
     fingerprints: list[str]
     backend: str
     last_attempt_id: int | None = None
+    last_failed_at: float = 0.0  # a Unix time
 
     @property
     def capped_failures(self) -> int:
