@@ -8,6 +8,7 @@ from django.utils.translation import gettext, ngettext
 
 from django_pgqueue import registry
 from django_pgqueue.core.backends import our_backends
+from django_pgqueue.core.errors import digest
 from django_pgqueue.core.formatting import (
     capped,
     format_count,
@@ -15,6 +16,7 @@ from django_pgqueue.core.formatting import (
     format_time,
     format_timestamp,
 )
+from django_pgqueue.core.states import AttemptOutcome
 from django_pgqueue.core.task_options import effective_timeout
 from django_pgqueue.core.text import manage_command
 from django_pgqueue.db.controls.paused_tasks import PausedTask
@@ -54,13 +56,28 @@ def failing_tasks(tasks: Sequence[FailingTask]) -> Iterator[Problem]:
             # The command changes what the link lists.
             filters = {"status": "failed", "task": exact_name(task.task_path), **cause}
             command = manage_command("pgqueue requeue", backend=task.backend, **filters)
-            remedy = gettext("Read the traceback, fix the cause, and requeue the jobs: %(command)s")
         else:
             filters = {"status": "retrying", "task": exact_name(task.task_path)}
             command = ""
-            remedy = gettext("The jobs will be retried automatically. Read the traceback and fix the cause.")
+        remedy = _remedy_for_failures(task)
         problem = Problem("failing_task", Severity.ERROR, text, remedy, jobs_page(**filters), subject=_subject(task))
         yield problem.with_command(command)
+
+
+def _remedy_for_failures(task: FailingTask) -> str:
+    # These are the fingerprints of errors that the worker records without an exception, and so without a traceback.
+    if not set(task.fingerprints) <= {"", *AttemptOutcome, digest(task.error_class)}:
+        if task.dead_letters:
+            return gettext("Read the traceback, fix the cause, and requeue the jobs: %(command)s")
+        return gettext("The jobs will be retried automatically. Read the traceback and fix the cause.")
+    if task.dead_letters:
+        remedy = gettext("Find the cause in the worker log, fix it, and requeue the jobs: %(command)s")
+    else:
+        remedy = gettext("The jobs will be retried automatically. Find the cause in the worker log and fix it.")
+    if set(task.fingerprints) <= {AttemptOutcome.CRASHED, AttemptOutcome.LOST}:
+        hint = gettext("Their process may have run out of memory, perhaps because of another job.")
+        return f"{hint} {remedy}"
+    return remedy
 
 
 def _subject(task: FailingTask) -> Failures:

@@ -39,7 +39,7 @@ TESTS = {
     "db/controls/rescheduling.py": ("db/test_waiting_jobs.py",),
     "db/controls/paused_tasks.py": ("db/test_paused_tasks.py", "commands/test_paused_tasks.py"),
     "db/finalize.py": _OUTCOMES,
-    "db/leases.py": (*_LEASES, _NOTIFICATIONS),
+    "db/leases.py": (*_LEASES, _NOTIFICATIONS, "worker/maintenance/test_crashes.py"),
     "db/child_sessions.py": ("worker/maintenance/test_left_sessions.py",),
     "db/monitoring/commits.py": ("faults/test_hanging_commits.py",),
     "db/pruning.py": _PRUNING,

@@ -8,9 +8,11 @@ from django.db import connection, transaction
 from django.db.models import F, Q
 from django.db.models.functions import Now
 
-from django_pgqueue.core.outcomes import Claim
+from django_pgqueue.core.outcomes import Claim, ErrorRecord, Failed, Retried
 from django_pgqueue.db import leases
+from django_pgqueue.exceptions import UnstorableResult
 from django_pgqueue.models import Job, JobAttempt
+from django_pgqueue.testing import run_jobs
 from django_pgqueue.worker.ipc.claim_table import ClaimState
 from django_pgqueue.worker.maintenance import recovery
 from django_pgqueue.worker.maintenance.heartbeat import Heartbeat
@@ -27,6 +29,7 @@ from tests.support.helpers import (
     wait_until,
     worker_config,
 )
+from tests.support.monitoring import findings
 from tests.support.workers import RECOVERING, expire_leases
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -38,7 +41,7 @@ TURN_SECONDS = 305
 IS_DUE = Q(status="pending", available_at__lte=Now())
 
 
-def run_jobs(count, owner=f"{CHILD}/1", attempt=2):
+def start_jobs(count, owner=f"{CHILD}/1", attempt=2):
     """Return the claims of new jobs that have been running their *attempt* for RAN_SECONDS."""
     ids = enqueue_jobs(count)
     claims = claim_jobs(count, owner)
@@ -76,7 +79,7 @@ def turns(claims):
 @pytest.mark.parametrize(("attempt", "expected"), [(1, [0, 0, 0, 0]), (2, [0, 1, 2, 3]), (3, [3, 2, 1, 0])])
 @pytest.mark.parametrize("dead", ["child", "worker"])
 def test_jobs_take_turns_from_their_second_attempt_on(session, dead, attempt, expected):
-    claims = run_jobs(4, attempt=attempt)
+    claims = start_jobs(4, attempt=attempt)
 
     if dead == "child":
         recover_child(session, claims)
@@ -87,7 +90,7 @@ def test_jobs_take_turns_from_their_second_attempt_on(session, dead, attempt, ex
 
 
 def test_turns_are_the_same_if_leases_expire_one_by_one():
-    claims = run_jobs(4)
+    claims = start_jobs(4)
 
     for index in (2, 0, 3, 1):
         recover_expired([claims[index]])
@@ -100,7 +103,7 @@ def test_turns_are_the_same_if_leases_expire_one_by_one():
 
 
 def test_turns_are_the_same_if_a_row_is_locked_at_first(session):
-    claims = run_jobs(4)
+    claims = start_jobs(4)
     with second_connection() as other:
         sql(other, "BEGIN")
         sql(other, "SELECT 1 FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [claims[1].job_id])
@@ -113,8 +116,8 @@ def test_turns_are_the_same_if_a_row_is_locked_at_first(session):
 
 
 def test_the_jobs_of_all_children_of_a_worker_take_turns_but_not_with_those_of_another():
-    ours = run_jobs(2) + run_jobs(2, f"{WORKER}:3:cc/1")
-    others = run_jobs(2, f"{WORKER}a:2:bb/1")
+    ours = start_jobs(2) + start_jobs(2, f"{WORKER}:3:cc/1")
+    others = start_jobs(2, f"{WORKER}a:2:bb/1")
 
     recover_expired(ours + others)
 
@@ -122,8 +125,8 @@ def test_the_jobs_of_all_children_of_a_worker_take_turns_but_not_with_those_of_a
 
 
 def test_the_jobs_of_a_dead_child_do_not_wait_for_those_of_a_live_one(session):
-    run_jobs(2, f"{WORKER}:3:cc/1")
-    claims = run_jobs(2)
+    start_jobs(2, f"{WORKER}:3:cc/1")
+    claims = start_jobs(2)
 
     recover_child(session, claims)
 
@@ -132,10 +135,10 @@ def test_the_jobs_of_a_dead_child_do_not_wait_for_those_of_a_live_one(session):
 
 @pytest.mark.parametrize("change", [{"outcome": "error"}, {"ended_at": Now() - timedelta(hours=1)}])
 def test_jobs_do_not_wait_for_those_that_ended_otherwise_or_earlier(change):
-    recover_expired(run_jobs(2))
+    recover_expired(start_jobs(2))
     JobAttempt.objects.update(**change)
     Job.objects.update(available_at=Now() + timedelta(days=1))
-    claims = run_jobs(2)
+    claims = start_jobs(2)
 
     recover_expired(claims)
 
@@ -144,7 +147,7 @@ def test_jobs_do_not_wait_for_those_that_ended_otherwise_or_earlier(change):
 
 @pytest.mark.parametrize(("earlier_outcome", "expected"), [("lost", [0, 2]), ("crashed", [0, 2]), ("error", [0, 0])])
 def test_jobs_on_different_attempts_take_turns_if_they_were_lost_before(earlier_outcome, expected):
-    claims = run_jobs(1, attempt=1) + run_jobs(1, attempt=1)
+    claims = start_jobs(1, attempt=1) + start_jobs(1, attempt=1)
     recover_expired(claims)
     JobAttempt.objects.update(outcome=earlier_outcome, worker="another")
     claims = sorted(claim_jobs(2, f"{CHILD}/1"))
@@ -157,7 +160,7 @@ def test_jobs_on_different_attempts_take_turns_if_they_were_lost_before(earlier_
 
 
 def test_more_jobs_than_a_batch_are_spread_over_an_hour():
-    claims = run_jobs(61)
+    claims = start_jobs(61)
     Job.objects.update(lease_until=Now() - timedelta(seconds=1))
 
     while Job.objects.recover(limit=25):
@@ -174,7 +177,7 @@ def test_more_jobs_than_a_batch_are_spread_over_an_hour():
     [("SIGKILL", 4, ["memory", "Another job"]), ("SIGKILL", 1, ["memory"]), ("SIGSEGV", 4, ["Another job"])],
 )
 def test_the_error_of_a_crash_suggests_the_likely_causes(session, cause, slots, hints):
-    recover_child(session, run_jobs(1), cause, slots)
+    recover_child(session, start_jobs(1), cause, slots)
 
     assert [hint for hint in ("memory", "Another job") if hint in JobAttempt.objects.get().message] == hints
 
@@ -183,7 +186,7 @@ def test_the_error_of_a_crash_suggests_the_likely_causes(session, cause, slots, 
 def test_only_the_log_names_the_jobs_that_died_together(session, caplog, monkeypatch, dead):
     monkeypatch.setattr(recovery, "CONFIRM_SECONDS", 0.0)
     monkeypatch.setattr(recovery, "MAX_LISTED_JOBS", 2)
-    first, second, _ = claims = run_jobs(3)
+    first, second, _ = claims = start_jobs(3)
     path = Job.objects.first().task_path
 
     if dead == "child":
@@ -196,6 +199,31 @@ def test_only_the_log_names_the_jobs_that_died_together(session, caplog, monkeyp
 
     assert f": {first.job_id} ({path}), {second.job_id} ({path}) and 1 others." in caplog.text
     assert [path in attempt.message for attempt in JobAttempt.objects.all()] == [False] * 3
+
+
+@pytest.mark.parametrize("attempt", [4, 5], ids=["retrying", "failed"])
+@pytest.mark.parametrize(("cause", "mentions_memory"), [("child", True), ("worker", True), ("plain error", False)])
+def test_doctor_points_to_the_log_if_there_is_no_traceback(session, cause, mentions_memory, attempt):
+    claims = start_jobs(3, attempt=attempt)
+    if cause == "child":
+        recover_child(session, claims)
+    elif cause == "worker":
+        recover_expired(claims)
+    else:
+        error = ErrorRecord.plain(UnstorableResult, "Refused.")
+        Job.objects.settle([Failed(claim, error) if attempt == 5 else Retried(claim, 60, error) for claim in claims])
+
+    remedy = findings()["failing_task"].remedy
+
+    assert "worker log" in remedy and "traceback" not in remedy
+    assert ("memory" in remedy, "pgqueue requeue" in remedy) == (mentions_memory, attempt == 5)
+
+
+def test_doctor_points_to_the_traceback_of_an_exception():
+    enqueue_jobs(3, max_attempts=1, task_path="tests.support.app.tasks.refuse_order")
+    run_jobs()
+
+    assert "Read the traceback" in findings()["failing_task"].remedy
 
 
 # ---- real workers
