@@ -5,6 +5,7 @@ They add to the problems from `find_problems`. Their messages appear only in a t
 """
 
 import re
+import sys
 import time
 from collections.abc import Iterator
 from contextlib import suppress
@@ -70,7 +71,7 @@ def examine(alias: str) -> list[Problem]:
             raise
         found.append(locked_tables(alias))
     found += examine_tasks(alias)
-    found += _backport_receivers()  # after the tasks have been imported
+    found += [*_backport_receivers(), *_psycopg2_code()]  # after the tasks have been imported
     found += _tagged_checks(alias)
     order = list(Severity)
     return sorted(found, key=lambda problem: order.index(problem.severity))
@@ -460,6 +461,17 @@ def _backport_receivers() -> Iterator[Problem]:
         text = f"On Django 6.0 and later, this backend doesn't call receivers of django_tasks.signals: {names}."
         remedy = "Import the signals from django.tasks.signals, and any exceptions from django.tasks.exceptions."
         yield Problem("backport_receivers", Severity.WARNING, text, remedy)
+
+
+def _psycopg2_code() -> Iterator[Problem]:
+    if sys.modules.get("psycopg2") is not None:
+        yield Problem(
+            "psycopg2",
+            Severity.INFO,
+            "The project or one of its packages imports psycopg2, but Django uses psycopg 3 for every connection.",
+            "Port any code that passes Django's connections or cursors to psycopg2, uses its adapters or catches its "
+            "exceptions. Code that opens connections of its own needs no change.",
+        )
 
 
 def _tagged_checks(alias: str) -> Iterator[Problem]:
