@@ -40,6 +40,13 @@ def add_navigation(app, docname, source):
         source[0] += f"\n```{{toctree}}\n:hidden:\n:caption: {caption}\n\n{entries}```\n"
 
 
+def exclude_from_search(app, env):
+    """The changelog and the internals would often rank above the page that answers a user's question."""
+    for docname in env.found_docs:
+        if docname == "CHANGELOG" or docname.startswith("docs/internals/"):
+            env.metadata[docname]["no-search"] = ""
+
+
 def redirect_to_index(app, exception):
     """Send visitors of the site's root to the index page."""
     if exception is None:
@@ -50,4 +57,5 @@ def redirect_to_index(app, exception):
 def setup(app):
     app.add_lexer("sql", PostgresLexer)
     app.connect("source-read", add_navigation)
+    app.connect("env-updated", exclude_from_search)
     app.connect("build-finished", redirect_to_index)
