@@ -7,4 +7,7 @@ Coverage can't see inside a statement. `guards` finds the conditions and locks, 
 copy of the source. `switch` removes one marked guard on its way to the server, which makes a *mutant* without importing
 or migrating again. `runner` is the pytest plugin that runs the tests against each mutant. ``exceptions.txt`` explains
 the mutants that behave like the original.
+
+A guard is a condition, a lock, or an argument of GREATEST or LEAST. Its tests are those that `subjects` lists for the
+file. Invalid SQL and failures that don't repeat don't count as caught.
 """
