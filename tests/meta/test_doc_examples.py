@@ -120,6 +120,13 @@ class TestEnqueuing:
 
         assert "TypeError" in capsys.readouterr().out
 
+    def test_a_task_reads_its_own_job(self, shop):
+        job_id = shop.tasks.describe.enqueue().id
+
+        [result] = run_jobs()
+
+        assert result.return_value == f"Job {job_id}, attempt 1"
+
     def test_a_cancelled_job_never_starts(self, shop):
         names = {"send_receipt": shop.tasks.send_receipt, "order": shop.models.Order.objects.create()}
 

@@ -167,6 +167,7 @@ def test_the_log_still_names_each_dead_letter_once_beside_slack(project, tmp_pat
     output = manage(project, "runworker", "--burst", "--concurrency", "1")
 
     assert len(re.findall(r"shop\.tasks\.native.*failed permanently", output)) == 2
+    assert logging == OWN_HANDLER or re.search(r"\d\d:\d\d:\d\d\S* ERROR .*failed permanently", output)
     assert len(re.findall(r"shop\.tasks\.invoice.*raised unexpected", output)) == 2
     assert task_names((tmp_path / "posts").read_text()) == ["invoice", "native"]
 
