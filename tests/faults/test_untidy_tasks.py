@@ -257,14 +257,18 @@ def test_a_process_pool_ends_with_its_child(start_worker, seconds):
     assert "Exit functions can use threads." in worker.log
 
 
-def test_a_process_pool_ends_if_its_task_is_interrupted_while_leaving_it(start_worker):
-    result = parts.leave_a_busy_process_pool.enqueue()
+@pytest.mark.parametrize(
+    "name", ["leave_a_busy_process_pool", pytest.param("join_several_processes", marks=pytest.mark.linux)]
+)
+def test_the_processes_of_an_interrupted_task_end_with_its_child(start_worker, name):
+    result = getattr(parts, name).enqueue()
     start_worker("--grace", "1", FRESH_CHILDREN="1", **OFTEN)
-    pid = int(wait_until(Mark.objects.first).made_by)
+    mark = wait_until(Mark.objects.first)
 
     cancel_running(result.id)
 
-    wait_until(lambda: not is_alive(pid), "the pool's process to end")
+    wait_until(lambda: not is_alive(int(mark.made_by)), "the process to end")
+    wait_until(lambda: not Path("/dev/shm", mark.note).exists(), "its shared memory to be deleted")
 
 
 # ---- threads that aren't the worker's

@@ -8,7 +8,7 @@ import logging
 import threading
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractContextManager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from math import inf
 from typing import Any
@@ -41,6 +41,7 @@ from .interruption import AsyncTaskCall, SyncTaskCall
 from .job import InFlightJob
 from .resources import AttemptResources
 from .stopping.main_thread import SignalState
+from .stopping.programs import Process
 from .stopping.soft_timeout import SoftTimeout
 from .sync_calls import SyncCallQueue, Threads
 
@@ -81,6 +82,7 @@ class AttemptRunner:
     paused_tasks: frozenset[str] = frozenset()  # Their paths. The control loop replaces the set.
     has_progress: bool = False  # A task has reported progress since the control loop last cleared this.
     has_interrupted: bool = False  # An interrupted attempt has ended, and may have left work in the project's threads.
+    spared_programs: set[Process] = field(default_factory=set)  # Those of such attempts. They end with the child.
     stop_by: float = inf
 
     def steps(self, job: InFlightJob, calls: SyncCallQueue | None = None) -> Steps:
@@ -117,6 +119,8 @@ class AttemptRunner:
             if calls is not None and stop.must_wait:
                 yield Needs.TASK_THREAD
         resources.end(has_thread=calls is None or calls.has_thread, is_thread_clean=not job.was_interrupted)
+        if stop:
+            self.spared_programs.update(stop.spared_programs())
         return attempted
 
     def _refund_if_blameless(self, job: InFlightJob, attempted: FinishedAttempt) -> FinishedAttempt:

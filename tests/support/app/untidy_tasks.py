@@ -9,6 +9,7 @@ import asyncio
 import atexit
 import fcntl
 import gc
+import multiprocessing
 import os
 import select
 import subprocess
@@ -17,6 +18,7 @@ import time
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor, as_completed
 from contextlib import contextmanager, suppress
 from functools import cache, partial
+from multiprocessing.shared_memory import SharedMemory
 from pathlib import Path
 
 import anyio
@@ -428,6 +430,17 @@ def leave_a_busy_process_pool():
         pid = pool.submit(os.getpid).result()
         pool.submit(time.sleep, 600)
         Mark.objects.create(note="pool", made_by=str(pid))
+
+
+@task(max_attempts=1)
+def join_several_processes():
+    memory = SharedMemory(create=True, size=1)
+    processes = [multiprocessing.Process(target=time.sleep, args=[600]) for _ in range(2)]
+    for process in processes:
+        process.start()
+    Mark.objects.create(note=memory.name, made_by=str(processes[1].pid))
+    for process in processes:
+        process.join()
 
 
 @task

@@ -88,6 +88,11 @@ class Programs:
             found |= self.awaited_by(thread)
         return _with_descendants(found.union(*self._noted.values()))
 
+    def spared(self) -> set[Process]:
+        """Return the known programs that are still running, except those that clean up after a process pool."""
+        # A resource tracker exits by itself, after it has deleted the pool's semaphores and shared memory.
+        return {each for each in self.remaining([]) if "resource_tracker" not in _read(f"{each.pid}/cmdline")}
+
     def _recent(self, processes: Iterable[Process]) -> set[Process]:
         """Return those of *processes* that were started during the attempt."""
         since = system.ticks_since_boot(time.monotonic() - self._since) - 1  # Start times are rounded down.

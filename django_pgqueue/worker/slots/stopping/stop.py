@@ -235,6 +235,10 @@ class AttemptStop:
 
     # ---- when the child exits
 
+    def spared_programs(self) -> set[Process]:
+        """Return the programs that `wait` has left running, because other jobs may be sharing them."""
+        return self._programs.spared()
+
     def remaining_programs(self) -> set[Process]:
         """Return all programs of an attempt that has not stopped. No job can be sharing them any more."""
         threads = set()
