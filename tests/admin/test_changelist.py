@@ -21,10 +21,10 @@ from tests.support.admin_pages import (
     make_attempt,
     make_job,
     make_jobs,
-    new_job,
     shown_ids,
     sql_of,
     text_of,
+    unsaved_job,
 )
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("in_english")]
@@ -215,8 +215,8 @@ def test_time_filter_uses_failure_time_for_dead_letters(admin):
 def test_binary_search_finds_first_job_of_period(count, monkeypatch):
     monkeypatch.setattr(filters, "OUT_OF_ORDER_ROWS", 0)
     now = timezone.now()
-    old = [new_job(created_at=now - timedelta(hours=2)) for _ in range(count)]
-    young = [new_job(created_at=now) for _ in range(count)]
+    old = [unsaved_job(created_at=now - timedelta(hours=2)) for _ in range(count)]
+    young = [unsaved_job(created_at=now) for _ in range(count)]
     ids = [job.pk for job in Job.objects.bulk_create(old + young)]
     Job.objects.filter(pk__in=ids[:count:3]).delete()  # gaps
 

@@ -19,11 +19,11 @@ from tests.support.admin_pages import (
     make_attempt,
     make_job,
     messages_of,
-    new_job,
     rows_of,
     run_action,
     shown_ids,
     text_of,
+    unsaved_job,
 )
 
 PAGE = f"{LIST}dead-letters/"
@@ -100,7 +100,7 @@ def test_group_links_to_its_jobs(admin):
 @pytest.mark.system
 def test_group_is_requeued_in_batches_after_confirmation(admin, monkeypatch):
     monkeypatch.setattr(querysets, "BATCH_ROWS", 50)
-    letters = [new_job("failed") for _ in range(120)]
+    letters = [unsaved_job("failed") for _ in range(120)]
     for letter in Job.objects.bulk_create(letters):
         make_attempt(letter, fingerprint="a")
     [other] = make_dead_letters(1, fingerprint="b")

@@ -10,7 +10,7 @@ from django.utils import timezone
 from django_pgqueue.admin.job_pages import groups
 from django_pgqueue.models import Job
 from django_pgqueue.overrides import override_limit
-from tests.support.admin_pages import LIST, make_job, new_job, rows_of, shown_ids, text_of
+from tests.support.admin_pages import LIST, make_job, rows_of, shown_ids, text_of, unsaved_job
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("in_english")]
 
@@ -42,7 +42,7 @@ def test_a_large_group_is_found_among_many_small_ones(viewer, monkeypatch):
     for name, value in {"SHOWN_GROUPS": 2, "COUNTED_JOBS": 8}.items():
         monkeypatch.setattr(groups, name, value)
     lanes = [*(f"order:a{number}" for number in range(30)), *["order:z"] * 10]
-    Job.objects.bulk_create(new_job("blocked", lane=lane) for lane in lanes)
+    Job.objects.bulk_create(unsaved_job("blocked", lane=lane) for lane in lanes)
 
     page = text_of(viewer.get(GROUPS))
 

@@ -6,7 +6,7 @@ from datetime import timedelta
 import pytest
 
 from django_pgqueue.models import Job
-from tests.support.admin_pages import LIST, make_failed_dependencies, new_job
+from tests.support.admin_pages import LIST, make_failed_dependencies, unsaved_job
 
 try:
     from playwright.sync_api import expect
@@ -75,7 +75,7 @@ def test_read_the_list(user, shop):
 
 
 def test_filter_by_task_after_a_bulk_enqueue(user):
-    Job.objects.bulk_create(new_job() for _ in range(1_100))
+    Job.objects.bulk_create(unsaved_job() for _ in range(1_100))
     user.start()
 
     user.click("menu", "Task")

@@ -7,7 +7,7 @@ from django.utils import timezone
 
 from django_pgqueue.admin import filters
 from django_pgqueue.models import Job, Schedule, ScheduleProgress
-from tests.support.admin_pages import LIST, new_job, page_of
+from tests.support.admin_pages import LIST, page_of, unsaved_job
 from tests.support.schedules import make_schedule
 
 SCHEDULES = "/admin/django_pgqueue/schedule/"
@@ -57,8 +57,8 @@ def add_groups():
         columns = {"lane": lane, "available_at": now - timedelta(minutes=blocked), **limits}
         started = {"claimed_at": now - timedelta(seconds=blocked)}
         Job.objects.bulk_create(
-            [new_job("running", **columns, **started) for _ in range(running)]
-            + [new_job("blocked", **columns) for _ in range(blocked)]
+            [unsaved_job("running", **columns, **started) for _ in range(running)]
+            + [unsaved_job("blocked", **columns) for _ in range(blocked)]
         )
 
 

@@ -4,7 +4,7 @@ import pytest
 
 from django_pgqueue.models import Job, search, slices
 from django_pgqueue.models.search import Search
-from tests.support.admin_pages import make_job, new_job
+from tests.support.admin_pages import make_job, unsaved_job
 from tests.support.helpers import run_sql
 
 TASKS = "tests.support.app.admin_tasks"
@@ -33,7 +33,7 @@ pytestmark = pytest.mark.django_db
 
 @pytest.fixture
 def find():
-    jobs = Job.objects.bulk_create(new_job(id=900 + n, **columns) for n, columns in enumerate(JOBS.values()))
+    jobs = Job.objects.bulk_create(unsaved_job(id=900 + n, **columns) for n, columns in enumerate(JOBS.values()))
     names = {job.pk: name for job, name in zip(jobs, JOBS, strict=True)}
     return lambda text: {names[pk] for pk in Search(text).first_ids(Job.objects.all(), 100).ids}
 

@@ -18,7 +18,7 @@ LIST = "/admin/django_pgqueue/job/"
 NOON = datetime(2026, 3, 1, 12, 0, 30, tzinfo=UTC)
 
 
-def new_job(status="pending", **columns):
+def unsaved_job(status="pending", **columns):
     if status == "running":
         columns = {"claimed_by": "host-a", "claimed_at": NOON, "lease_until": NOON, "attempts": 1} | columns
     if status in ("done", "failed", "cancelled"):
@@ -28,13 +28,13 @@ def new_job(status="pending", **columns):
 
 
 def make_job(status="pending", using="default", **columns):
-    job = new_job(status, **columns)
+    job = unsaved_job(status, **columns)
     job.save(using=using)
     return job
 
 
 def make_jobs(count, status="pending"):
-    return [job.pk for job in Job.objects.bulk_create([new_job(status) for _ in range(count)])]
+    return [job.pk for job in Job.objects.bulk_create([unsaved_job(status) for _ in range(count)])]
 
 
 def make_failed_dependencies():

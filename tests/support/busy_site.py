@@ -10,7 +10,7 @@ from django.utils import timezone
 from django_pgqueue.core.counters import TaskCounters
 from django_pgqueue.models import Figures, Job, Worker
 
-from .admin_pages import make_attempt, new_job
+from .admin_pages import make_attempt, unsaved_job
 
 # Task: queue, attempts per minute, typical seconds, and failure rate.
 TASKS = {
@@ -69,7 +69,7 @@ def fill():
 def _jobs(count, status, task_path, **columns):
     queue_name = TASKS[task_path][0]
     return Job.objects.bulk_create(
-        new_job(status, task_path=task_path, queue_name=queue_name, **columns) for _ in range(count)
+        unsaved_job(status, task_path=task_path, queue_name=queue_name, **columns) for _ in range(count)
     )
 
 

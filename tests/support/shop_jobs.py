@@ -7,7 +7,7 @@ from django.utils import timezone
 
 from django_pgqueue.models import Job, JobAttempt
 
-from .admin_pages import new_attempt, new_job
+from .admin_pages import new_attempt, unsaved_job
 from .app import admin_tasks
 
 TASKS = {
@@ -51,7 +51,7 @@ def make_shop_jobs():
         if error:
             values |= {"last_error": f"{error[0].rpartition('.')[2]}: {error[1]}", "attempts": 5}
         queue = "email" if name == "send_receipt" else "default"
-        jobs.append(new_job(status, task_path=f"shop.tasks.{name}", queue_name=queue, **values | columns))
+        jobs.append(unsaved_job(status, task_path=f"shop.tasks.{name}", queue_name=queue, **values | columns))
         errors.append(error)
         return jobs[-1]
 
