@@ -63,11 +63,7 @@ def test_each_failing_task_says_when_it_last_failed(viewer, settings, use_tz):
 
     lines = re.findall(r'class="pgqueue-last-failed">(.*?)</span>', section(viewer))
 
-    assert [without_tags(each) for each in lines] == [
-        "last failed 50 minutes ago",
-        "last failed 20 minutes ago",
-        "last failed just now",
-    ]
+    assert lines == ["last: 50 min ago", "last: 20 min ago", "last: 0 s ago"]
 
 
 def test_the_problems_come_before_the_chart(viewer):

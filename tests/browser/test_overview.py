@@ -1,9 +1,11 @@
 """The overview, the Tasks page and a worker's page in a browser."""
 
 import re
+from datetime import timedelta
 
 import django
 import pytest
+from django.utils import timezone
 
 from django_pgqueue.admin.overview.page import Overview
 from django_pgqueue.db.controls.paused_queues import BY_OUTAGE
@@ -45,7 +47,7 @@ def test_refresh_preserves_focus_scroll_and_open_details(visit):
 
     assert page.evaluate("document.activeElement.closest('tr').id") == "pgqueue-queue-slow"
     assert page.evaluate("scrollY") == 100
-    expect(page.locator("details").first).to_have_attribute("open", "")
+    expect(page.locator("#pgqueue-hour details")).to_have_attribute("open", "")
 
     Job.objects.filter(queue_name="a queue above it").delete()
     expect(page.get_by_role("rowheader", name="a queue above it")).to_have_count(0)
@@ -124,7 +126,7 @@ def test_pages_fit_phone_and_have_no_axe_violations(visit, screenshot, color_sch
     busy_site.fill()
     dead_letter = make_job("failed", task_path="shop.tasks.capture_the_payment_of_an_order", last_error="…")
     make_attempt(dead_letter, message="No route to host " * 10, error_class="shop.payments.ProviderUnavailable")
-    make_jobs(3, "running")
+    Job.objects.filter(pk__in=make_jobs(3, "running")).update(lease_until=timezone.now() + timedelta(hours=1))
     page = visit(viewport=PHONE, color_scheme=color_scheme)
     addresses = [OVERVIEW, LIST, f"{LIST}?status=running", f"{LIST}dead-letters/", page_of(dead_letter)]
     addresses += [f"{LIST}tasks/", f"{OVERVIEW}worker/", f"{OVERVIEW}worker/{Worker.objects.first().pk}/change/"]
@@ -160,15 +162,16 @@ def test_outage_notice_and_full_search_link(visit, monkeypatch, options):
     expect(page.locator("#result_list tbody tr")).to_have_count(1)
 
 
-def test_first_screen_has_numbers_throughput_and_a_command_to_copy(visit, screenshot):
+def test_first_screen_has_numbers_problems_and_a_command_to_copy(visit, screenshot):
     busy_site.fill()
     page = visit(viewport=DESKTOP, permissions=["clipboard-read", "clipboard-write"])
     page.goto(OVERVIEW)
     screenshot(page, "overview", DESKTOP["height"])
 
+    expect(page.locator("#pgqueue-hour")).to_be_in_viewport(ratio=1)
     for viewport in (DESKTOP, PHONE):
         page.set_viewport_size(viewport)
-        for part in (".pgqueue-numbers", "#pgqueue-hour"):
+        for part in (".pgqueue-numbers", ".pgqueue-now"):
             expect(page.locator(part)).to_be_in_viewport(ratio=1)
     Worker.objects.filter(hostname="batch-1").delete()
     page.evaluate("document.dispatchEvent(new Event('visibilitychange'))")  # refresh now, which adds a problem

@@ -5,9 +5,9 @@ A failing task, a pause or a drain takes one line, and its remedy is folded away
 The lines also show details that `find_problems` doesn't read. A detail is left out if its table is locked.
 """
 
+import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from datetime import UTC, datetime
 from functools import partial
 from hashlib import sha256
 from typing import Any, NamedTuple
@@ -17,15 +17,16 @@ from django.http import HttpRequest
 from django.utils.functional import cached_property
 from django.utils.html import format_html
 from django.utils.text import Truncator
+from django.utils.translation import gettext
 
 from django_pgqueue import registry
 from django_pgqueue.admin.action_labels import REQUEUE
 from django_pgqueue.admin.action_names import for_failed_jobs
 from django_pgqueue.admin.actions import JobActionsAdmin
 from django_pgqueue.admin.locked_tables import unless_locked
-from django_pgqueue.admin.rendering.display import copyable, relative_time
+from django_pgqueue.admin.rendering.display import copyable
 from django_pgqueue.admin.visible_jobs import visible_calls
-from django_pgqueue.core.formatting import format_count
+from django_pgqueue.core.formatting import format_count, format_duration
 from django_pgqueue.core.states import Status
 from django_pgqueue.db.monitoring import backlog
 from django_pgqueue.models import JobAttempt
@@ -125,8 +126,7 @@ class ProblemList:
         if (task := _subject(problem, "failing_task")) is None:
             return None
         message = Truncator(self._messages.get(task.last_attempt_id, "")).chars(SHOWN_MESSAGE_CHARS)
-        now = datetime.now(UTC)  # The database's clock may be ahead.
-        last_failed = relative_time(min(datetime.fromtimestamp(task.last_failed_at, UTC), now), now)
+        last_failed = gettext("last: %(time)s ago") % {"time": format_duration(int(time.time() - task.last_failed_at))}
         name = registry.name_of(task.task_path)
         return Failure(name, format_count(task.capped_failures), task.error_name, message, last_failed)
 
