@@ -19,7 +19,7 @@ import psycopg
 ROOT = Path(__file__).resolve().parent.parent.parent
 sys.path[:0] = [str(ROOT), str(ROOT / "example_project")]  # For private_postgres; workers inherit PYTHONPATH.
 
-from tests.support.liveness import FORGOTTEN_SQL  # noqa: E402
+from tests.support.liveness import FORGOTTEN_SQL, SHORTEN_TURNS_SQL  # noqa: E402
 
 from . import effects, lone_faults  # noqa: E402
 from .faults import CREATE_TRIGGER_SQL, Faults  # noqa: E402
@@ -157,6 +157,8 @@ def _chaos(
         with suppress(psycopg.errors.LockNotAvailable):  # Caused by an injected fault.
             live = server.fetch(LIVE_SQL)[0][0]
             forgotten.update(lane for (lane,) in server.fetch(FORGOTTEN_SQL))
+        with suppress(psycopg.Error):  # A fault may also reject the update.
+            server.fetch(SHORTEN_TURNS_SQL)
         for producer in producers:
             producer.is_paused = live > MAX_BACKLOG
         time.sleep(0.2)
@@ -172,6 +174,7 @@ def _drain(server: Server, fleet: Fleet, producers: list[Producer], report: "Rep
     deadline = time.monotonic() + DRAIN_SECONDS
     began = time.monotonic()
     while (live := server.fetch(LIVE_SQL)[0][0]) and time.monotonic() < deadline:
+        server.fetch(SHORTEN_TURNS_SQL)
         for message in fleet.replace_workers():
             report.log(message)
         time.sleep(0.2)

@@ -15,6 +15,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import django.db
 from django.db import connection
 
+from tests.support.liveness import SHORTEN_TURNS_SQL
+
 from .fleet import GRACE_SECONDS, Fleet, Worker
 from .kinds import LEASE_SECONDS
 from .lone_faults import FAULTS, LoneFault, Stage
@@ -126,6 +128,7 @@ def _measure(fault: LoneFault, server: Server, proxy: "Proxy", logs: Path) -> di
         stream.join(30)
         deadline = time.monotonic() + TIMEOUT_SECONDS
         while server.fetch(LIVE_SQL)[0][0] and time.monotonic() < deadline:
+            server.fetch(SHORTEN_TURNS_SQL)
             time.sleep(0.1)
         fleet.stop(GRACE_SECONDS + 30)
     finally:

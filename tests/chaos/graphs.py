@@ -22,7 +22,7 @@ import time
 from contextlib import nullcontext, suppress
 from signal import SIGKILL
 
-from tests.support.liveness import FORGOTTEN_SQL
+from tests.support.liveness import FORGOTTEN_SQL, SHORTEN_TURNS_SQL
 
 from .limits_trial import STATUSES_SQL, in_thread, migrate, query, start_worker, trial_server
 
@@ -175,6 +175,7 @@ def drain():
             last, since = ready, time.monotonic()
         elif time.monotonic() > since + STUCK_SECONDS:
             break
+        query(SHORTEN_TURNS_SQL)
         time.sleep(1.0)
     return ready
 

@@ -33,7 +33,7 @@ from types import SimpleNamespace
 ROOT = Path(__file__).resolve().parent.parent.parent
 sys.path[:0] = [str(ROOT), str(ROOT / "example_project")]
 
-from tests.support.liveness import FORGOTTEN_SQL, WITHOUT_REPAIR  # noqa: E402
+from tests.support.liveness import FORGOTTEN_SQL, SHORTEN_TURNS_SQL, WITHOUT_REPAIR  # noqa: E402
 
 LEASE_SECONDS = 3
 RATE, PERIOD = 10, 1.0
@@ -334,6 +334,7 @@ def run(seconds, seed, workers_count, directory, release):
         else:
             Job.objects.filter(task_path=lane_tasks.stops_its_order.module_path).requeue()
         forgotten |= {lane for (lane,) in query(FORGOTTEN_SQL) if not (release and lane.startswith("deferred"))}
+        query(SHORTEN_TURNS_SQL)
         [(left,)] = query(LIVE_SQL)
         left += any(thread.is_alive() for thread in threads)
     for worker in workers:

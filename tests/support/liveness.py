@@ -1,8 +1,23 @@
-"""For trials with real workers: find blocked jobs that no worker would admit, and disable their repair."""
+"""For trials with real workers: find blocked jobs that no worker would admit, disable their repair, and shorten turns."""
 
 from django.apps import AppConfig
 
 WITHOUT_REPAIR = "tests.support.liveness.WithoutRepair"  # for INSTALLED_APPS
+
+# Random kills make many jobs die together twice. They then take turns for up to an hour, which outlasts a trial.
+SHORTEN_TURNS_SQL = """
+UPDATE django_pgqueue_job
+   SET available_at = clock_timestamp() + interval '5 s'
+ WHERE id = ANY(ARRAY(
+        SELECT id
+          FROM django_pgqueue_job AS job
+         WHERE status IN ('pending', 'blocked')
+           AND available_at > clock_timestamp() + interval '10 s'
+           AND (SELECT outcome FROM django_pgqueue_jobattempt
+                 WHERE job_id = job.id AND claim_version = job.claim_version - 1) IN ('crashed', 'lost')
+           FOR NO KEY UPDATE SKIP LOCKED
+     ))
+"""
 
 # Groups with capacity for their first due job but no check that would admit it. There must never be any. A check may be
 # postponed by ten seconds if the database refuses to write a job. The same goes for deferred calls, and for jobs whose

@@ -24,11 +24,13 @@ from tests.support.helpers import (
     enqueue_jobs,
     expire_lease,
     row,
+    run_sql,
     second_connection,
     sql,
     wait_until,
     worker_config,
 )
+from tests.support.liveness import SHORTEN_TURNS_SQL
 from tests.support.monitoring import findings
 from tests.support.workers import RECOVERING, expire_leases
 
@@ -167,6 +169,16 @@ def test_more_jobs_than_a_batch_are_spread_over_an_hour():
         pass
 
     assert [round(delay / 60) for delay in delays(claims)] == list(range(1, 62))
+
+
+def test_trials_with_random_kills_shorten_only_the_turns():
+    claims = start_jobs(3)
+    recover_expired(claims)
+    JobAttempt.objects.filter(job_id=claims[1].job_id).update(outcome="error")
+
+    run_sql(SHORTEN_TURNS_SQL)
+
+    assert turns(claims) == [0, 1, 0]
 
 
 # ---- messages
