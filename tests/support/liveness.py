@@ -1,4 +1,4 @@
-"""For trials with real workers: find blocked jobs that no worker would admit, disable their repair, and shorten turns."""
+"""For trials with real workers: find blocked jobs that no worker would admit, disable their repair, shorten turns."""
 
 from django.apps import AppConfig
 

@@ -62,7 +62,7 @@ SUPERVISOR_REPLY_SECONDS = 1.0
 PAUSED_TASKS_SECONDS = 0.05  # While a task is paused, a claim relies on a list of pauses that is at most this old.
 ALERT_SECONDS = 5.0  # The longest that the alerts about a crash delay the next child's first claim.
 INTERRUPT_GRACE_SECONDS = 2.0  # after the grace period, for interrupted tasks to exit and be finalized
-STOP_OVERDUE_SECONDS = 1.0  # A loop that is still waiting for the database this late may never get to shut down.
+BLOCKED_STOP_SECONDS = 1.0  # A loop that is still waiting for the database this late may never get to shut down.
 
 
 class Child:
@@ -247,7 +247,7 @@ class Child:
         silent_failures.close_lost(renewed_at=self._claim_table.vital("claims_until") - self._config.lease)
         if self._session.is_waiting or self._login.session.is_waiting:
             self._claim_table.set_vitals(loop_alive_at=now)  # waiting for the database is not a hang; it has a timeout
-            if now > self._stop_by + STOP_OVERDUE_SECONDS:  # The child may be killed before that timeout.
+            if now > self._stop_by + BLOCKED_STOP_SECONDS:  # The child may be killed before that timeout.
                 self._name_unrecorded_successes()
         if self._is_suspect and self._deadlock.check(self.loop.jobs.unfinished()):
             self.loop.wakeup.wake()
