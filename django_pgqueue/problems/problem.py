@@ -28,28 +28,46 @@ class Link(NamedTuple):
     query: dict[str, str]
 
 
-class Problem(NamedTuple):
+class _PublicFields(NamedTuple):
+    kind: str
+    severity: Severity
+    text: str
+    remedy: str = ""
+    link: Link | None = None
+
+
+class Problem(_PublicFields):
     """
     One finding about the state of the queue.
 
     *kind* is a stable, machine-readable code. *text* describes the finding and *remedy*, which may be empty, suggests a
     fix; both are plain text in the active language. *link* points to a related admin page, if there is one.
 
-    The other fields are for the overview. It shows *command*, a part of the remedy, as code, and reads more about the
-    *subject*. A subject consists of plain values, because projects may serialize a problem as JSON.
+    The overview shows *command*, a part of the remedy, as code, and reads more about the *subject*. These two are not
+    items of the tuple, which projects may unpack or serialize.
     """
 
-    kind: str
-    severity: Severity
-    text: str
-    remedy: str = ""
-    link: Link | None = None
     command: str = ""
     subject: object = None
 
+    def __new__(
+        cls,
+        kind: str,
+        severity: Severity,
+        text: str,
+        remedy: str = "",
+        link: Link | None = None,
+        command: str = "",
+        subject: object = None,
+    ) -> "Problem":
+        problem = super().__new__(cls, kind, severity, text, remedy, link)
+        problem.command, problem.subject = command, subject
+        return problem
+
     def with_command(self, command: str) -> "Problem":
         """Return this problem with *command*, which replaces ``%(command)s`` in the remedy."""
-        return self._replace(remedy=self.remedy % {"command": command}, command=command)
+        remedy = self.remedy % {"command": command}
+        return Problem(self.kind, self.severity, self.text, remedy, self.link, command, self.subject)
 
 
 def incomplete_check(subjects: Sequence[object]) -> Problem:

@@ -76,7 +76,7 @@ def _future_schedule():
     ScheduleProgress.objects.create(schedule=schedule, **times)
     [problem] = problems("future_time")
     for step in problem.remedy.split(" and then "):
-        yield problem._replace(remedy=step, command=""), set()
+        yield problem._replace(remedy=step), set()
 
 
 def long_jobs():

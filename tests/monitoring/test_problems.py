@@ -91,7 +91,7 @@ def test_failing_task_is_reported_with_exception():
     assert re.fullmatch(r"refuse_order has had 3 failed attempts since \d\d:\d\d: ValueError\.", problem.text)
     assert "requeue --status failed --task tests.support.app.tasks.refuse_order" in problem.remedy
     assert problem.link.query["status"] == "failed"
-    assert json.loads(json.dumps(problem._asdict()))["text"] == problem.text
+    assert list(json.loads(json.dumps(problem._asdict()))) == ["kind", "severity", "text", "remedy", "link"]
 
 
 def test_failures_count_only_for_dead_letters_and_retrying_jobs():
