@@ -19,6 +19,9 @@ from psycopg.pq import ExecStatus
 from psycopg.pq.abc import PGresult
 
 from django_pgqueue.core.system import monotonic, wait_until_ready
+from django_pgqueue.core.text import one_line
+
+from .credentials import connection_parameters
 
 OTHER_ALIAS_SECONDS = 2  # For a login, and again for the test. libpq's minimum, because heartbeats wait meanwhile.
 
@@ -91,12 +94,12 @@ def _address(alias: str) -> tuple[str, ...]:
 def _check_alias(alias: str) -> Spared | None:
     """A full Pgpool-II accepts no login, so an alias that doesn't respond may be behind one."""
     try:
-        parameters = {**connections[alias].get_connection_params(), "connect_timeout": OTHER_ALIAS_SECONDS}
+        parameters = {**connection_parameters(connections[alias]), "connect_timeout": OTHER_ALIAS_SECONDS}
         with closing(psycopg.connect(**parameters)) as connection:
             if _is_pgpool(connection, OTHER_ALIAS_SECONDS):
                 return Spared(f"the database {alias!r} is behind Pgpool-II, where that would cause a failover")
-    except Exception as error:  # A backend that fetches credentials may raise anything.
-        return Spared(f"testing whether the database {alias!r} is behind Pgpool-II raised {type(error).__name__}")
+    except psycopg.Error as error:
+        return Spared(f"testing whether the database {alias!r} is behind Pgpool-II failed ({one_line(error)})")
     return None
 
 
