@@ -126,7 +126,8 @@ def test_pages_fit_phone_and_have_no_axe_violations(visit, screenshot, color_sch
     busy_site.fill()
     dead_letter = make_job("failed", task_path="shop.tasks.capture_the_payment_of_an_order", last_error="…")
     make_attempt(dead_letter, message="No route to host " * 10, error_class="shop.payments.ProviderUnavailable")
-    Job.objects.filter(pk__in=make_jobs(3, "running")).update(lease_until=timezone.now() + timedelta(hours=1))
+    running = Job.objects.filter(pk__in=make_jobs(3, "running"))
+    running.update(claimed_at=timezone.now(), lease_until=timezone.now() + timedelta(hours=1))
     page = visit(viewport=PHONE, color_scheme=color_scheme)
     addresses = [OVERVIEW, LIST, f"{LIST}?status=running", f"{LIST}dead-letters/", page_of(dead_letter)]
     addresses += [f"{LIST}tasks/", f"{OVERVIEW}worker/", f"{OVERVIEW}worker/{Worker.objects.first().pk}/change/"]
