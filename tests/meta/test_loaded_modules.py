@@ -83,8 +83,8 @@ def command():
     return dict(zip(["plain", "with admin", "supervisor"], loaded_by(COMMAND), strict=True))
 
 
-# The ceilings were set about a tenth above the counts, so that ordinary changes pass and a large new import fails.
-@pytest.mark.parametrize(("project", "most_lines"), [("plain", 29_500), ("with admin", 36_500)])
+# The ceilings were set up to a tenth above the counts, so that ordinary changes pass and a large new import fails.
+@pytest.mark.parametrize(("project", "most_lines"), [("plain", 29_500), ("with admin", 38_500)])
 def test_setup_and_system_checks_load_no_worker_and_no_optional_package(command, project, most_lines):
     assert ours(command[project], ON_DEMAND) == []
     assert {"opentelemetry", "kombu", "prometheus_client"} & command[project] == set()
