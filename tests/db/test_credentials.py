@@ -7,6 +7,7 @@ from contextlib import closing
 import psycopg
 import pytest
 from django.core.exceptions import ImproperlyConfigured
+from django.core.management import CommandError, call_command
 from django.db import connection, connections
 from django.db.backends.postgresql.base import DatabaseWrapper
 
@@ -154,6 +155,17 @@ def test_a_task_source_waits_for_a_token_but_not_after_other_errors(fail):
 
     assert isinstance(sources._outage_behind(error_of_connecting()), NoParameters)
     assert sources._outage_behind(OSError("no route")) is None
+
+
+@pytest.mark.parametrize("subcommand", ["doctor", "list"])
+def test_a_subcommand_reports_a_failed_fetch_without_its_secrets(fail, subcommand):
+    fail(OSError("503 for /login?client_secret=hunter2"))
+    connection.close()
+
+    with pytest.raises(CommandError, match=r"get_connection_params\(\) .* raised OSError: 503") as raised:
+        call_command("pgqueue", subcommand)
+
+    assert "hunter2" not in str(raised.value) and raised.value.__suppress_context__
 
 
 def test_a_refused_login_is_recognized_without_a_token(fail):

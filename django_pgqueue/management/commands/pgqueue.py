@@ -7,6 +7,7 @@ from django.core.management.base import BaseCommand, CommandError, CommandParser
 from django.db import Error
 
 from django_pgqueue.core.text import escape_line
+from django_pgqueue.db.client.credentials import as_no_parameters
 from django_pgqueue.db.client.reconnect import describe, migrate_command
 
 from ..arguments import get_backend, unsupported_database
@@ -70,3 +71,7 @@ class Command(BaseCommand):
                 raise CommandError(unsupported_database(backend.database) or escape_line(str(error))) from error
             cause.add_note(migrate_command(backend.database))
             raise CommandError(escape_line(describe(cause))) from error
+        except Exception as error:
+            if failure := as_no_parameters(error):
+                raise CommandError(escape_line(describe(failure))) from None
+            raise
