@@ -154,7 +154,7 @@ def test_a_task_source_waits_for_a_token_but_not_after_other_errors(fail):
     fail(OSError("no route"))
 
     assert isinstance(sources._outage_behind(error_of_connecting()), NoParameters)
-    assert sources._outage_behind(OSError("no route")) is None
+    assert sources._outage_behind(ValueError("no route")) is None
 
 
 @pytest.mark.parametrize("subcommand", ["doctor", "list"])

@@ -8,7 +8,7 @@ from django.db import connection
 
 from django_pgqueue.db.client.credentials import LATE_CREDENTIALS_HINT
 from django_pgqueue.models import Job
-from tests.support.app.worker_tasks import leave_mark
+from tests.support.app.worker_tasks import async_leave_mark, leave_mark
 from tests.support.helpers import new_job, row, run_sql
 from tests.support.token_backend.base import SECRET
 from tests.support.workers import OFTEN, FreshWorker, PipeControlledJob, wait_for_status
@@ -30,8 +30,8 @@ def start(start_worker, outage):
     return lambda *flags: start_worker(*flags, kind=FreshWorker, TOKEN_OUTAGE=str(outage), **SETTINGS, **OFTEN)
 
 
-def enqueue_single_attempt():
-    return Job.objects.enqueue(new_job(task_path=leave_mark.module_path, args=json.dumps(["ran"]), max_attempts=1)).id
+def enqueue_single_attempt(task=leave_mark):
+    return Job.objects.enqueue(new_job(task_path=task.module_path, args=json.dumps(["ran"]), max_attempts=1)).id
 
 
 def assert_stops_cleanly(worker):
@@ -74,12 +74,13 @@ def test_a_replacement_child_waits_for_a_token(start, outage, flags):
     assert_stops_cleanly(worker)
 
 
-def test_a_task_that_gets_no_token_keeps_its_attempt_and_its_child_stops_claiming(start, outage, tmp_path):
+@pytest.mark.parametrize("task", [leave_mark, async_leave_mark], ids=["sync", "async"])
+def test_a_task_that_gets_no_token_keeps_its_attempt_and_its_child_stops_claiming(start, outage, tmp_path, task):
     worker = start().wait_ready()
     running = PipeControlledJob(tmp_path)  # The control loop has logged in.
 
     outage.touch()
-    job_id = enqueue_single_attempt()
+    job_id = enqueue_single_attempt(task)
     worker.wait_for_log("Claiming no jobs until a login works")
     worker.wait_for_log(CAUSE)
     wait_for_status(job_id, "pending")

@@ -8,10 +8,10 @@ Credentials that a backend adds there don't reach them.
 """
 
 import re
-from traceback import walk_tb
 from typing import Any
 
 import psycopg
+from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from django_pgqueue.core import errors
@@ -45,7 +45,7 @@ class NoParameters(psycopg.OperationalError):
     """
 
     def __init__(self, wrapper: BaseDatabaseWrapper, error: BaseException) -> None:
-        self.alias = wrapper.alias
+        self.alias, self.error_class = wrapper.alias, type(error)
         message = one_line(errors.format_message(error))
         if password := wrapper.settings_dict.get("PASSWORD"):
             message = re.sub(rf"(?<!\w){re.escape(str(password))}(?!\w)", MASK, message)
@@ -70,21 +70,24 @@ def configured_parameters(wrapper: BaseDatabaseWrapper) -> dict[str, Any]:
     return {**options, "host": wrapper.settings_dict.get("HOST") or options.get("host")}
 
 
-def as_no_parameters(error: BaseException) -> NoParameters | None:
+def as_no_parameters(*raised: BaseException, alias: str | None = None) -> NoParameters | None:
     """
-    Return *error* as `NoParameters` if a backend raised it when asked for its parameters, or else ``None``.
+    Return `NoParameters` if one of the errors was *raised* by the backend of *alias*, or else of any database.
 
-    Django lets such an error through unchanged, so only the traceback shows where it came from. The method's own frame
-    can have any name, because projects decorate and replace it.
+    Django lets such an error through unchanged. So the backend is asked again, and the error counts as its own if it
+    raises another of that class.
     """
-    if isinstance(error, NoParameters):
-        return error
-    frames = {frame.f_code.co_qualname: frame for frame, _ in walk_tb(errors.get_traceback(error))}
-    connect = frames.get("BaseDatabaseWrapper.connect")
-    if connect is None or "BaseDatabaseWrapper.check_settings" in frames:  # That is the only earlier call.
-        return None
-    variables = connect.f_locals
-    return NoParameters(variables["self"], error) if "self" in variables and "conn_params" not in variables else None
+    for error in raised:
+        if isinstance(error, NoParameters) and alias in (None, error.alias):
+            return error
+    for wrapper in connections.all(initialized_only=True) if alias is None else [connections[alias]]:
+        if wrapper.vendor == "postgresql":
+            try:
+                connection_parameters(wrapper)
+            except NoParameters as failure:
+                if failure.error_class in map(type, raised):
+                    return failure
+    return None
 
 
 def is_failed_login(error: psycopg.Error) -> bool:

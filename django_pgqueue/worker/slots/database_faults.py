@@ -70,8 +70,6 @@ def _find_fault(error: BaseException, database: str, attempted: FinishedAttempt)
             return DatabaseFault.LATE_COMMIT, str(link)
         if type(link) is psycopg.OperationalError and any(message in str(link) for message in NO_PRIMARY_MESSAGES):
             return DatabaseFault.READ_ONLY, READ_ONLY_MESSAGE
-        if (failure := as_no_parameters(link)) and failure.alias == database:
-            return DatabaseFault.REFUSED_LOGIN, f"{LOGIN_MESSAGE}: {failure}"
         if logins.is_refused_login(link, database):
             return DatabaseFault.REFUSED_LOGIN, f"{LOGIN_MESSAGE}: {one_line(link)}"
         if is_read_only(link):
@@ -79,6 +77,8 @@ def _find_fault(error: BaseException, database: str, attempted: FinishedAttempt)
             was_demoted = is_from_second_connection(link) or _was_demoted_during(attempted)
             sessions.expire_all()
             return (DatabaseFault.READ_ONLY, READ_ONLY_MESSAGE) if was_demoted else None
+    if failure := as_no_parameters(*_causes(error), alias=database):
+        return DatabaseFault.REFUSED_LOGIN, f"{LOGIN_MESSAGE}: {failure}"
     return None
 
 
