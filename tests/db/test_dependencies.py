@@ -64,7 +64,7 @@ def finish(ids, to="done"):
 
 def test_a_diamond_runs_in_order_and_passes_results():
     top = tasks.step.enqueue()
-    left, right = after(top, priority=5), after([top.id], priority=5)
+    left, right = after(top, priority=6), after([top.id], priority=5)
     bottom = tasks.acollect.using(depends_on=(int(right.id), left, left), priority=9).enqueue()
 
     results = run_jobs()
