@@ -15,7 +15,7 @@ from typing import NamedTuple
 from django_pgqueue.core import backoff
 from django_pgqueue.core.errors import get_class_path
 from django_pgqueue.core.outcomes import Claim
-from django_pgqueue.core.queues import worker_name_from_owner
+from django_pgqueue.core.queues import is_child_owner, worker_name_from_owner
 from django_pgqueue.core.states import AttemptOutcome
 from django_pgqueue.exceptions import ClaimExpired
 
@@ -295,10 +295,12 @@ def delays_after_loss(
     Return the retry delays of *jobs*, whose attempts were lost with their processes; see `backoff.take_turns`.
 
     The attempts will be recorded with *outcome*. *process_of* returns the start of an owner's name that identifies the
-    process that died: a child or a whole worker.
+    process that died: a child or a whole worker. Other owners' jobs take no turns, because their names don't tell which
+    of them share a process.
     """
     turns: dict[int, float] = {}
-    if retries := [job for job in jobs if job.attempts > 1 and job.has_attempts_left]:
+    retries = [job for job in jobs if job.attempts > 1 and job.has_attempts_left and is_child_owner(job.claimed_by)]
+    if retries:
         for lost in _lost_together(connection, retries, outcome, process_of):
             turns |= backoff.take_turns(constant_delay, lost)
     return [turns.get(job.id, backoff.delay_after_loss(constant_delay, job.attempts)) for job in jobs]

@@ -126,6 +126,16 @@ def test_the_jobs_of_all_children_of_a_worker_take_turns_but_not_with_those_of_a
     assert (turns(ours), turns(others)) == ([0, 1, 2, 3], [0, 1])
 
 
+@pytest.mark.parametrize("other_owner", ["importer:1", "importer:2"])
+def test_the_job_of_a_projects_own_loop_does_not_wait_for_those_of_its_other_processes(other_owner):
+    start_jobs(2, other_owner)
+    claims = start_jobs(1, "importer:1")
+
+    recover_expired(claims)
+
+    assert turns(claims) == [0]
+
+
 def test_the_jobs_of_a_dead_child_do_not_wait_for_those_of_a_live_one(session):
     start_jobs(2, f"{WORKER}:3:cc/1")
     claims = start_jobs(2)
