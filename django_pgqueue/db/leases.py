@@ -125,6 +125,7 @@ WITH lost AS (
     SELECT worker AS owner, job_id, attempt, started_at, ended_at
       FROM django_pgqueue_jobattempt
      WHERE id > (SELECT max(id) - %(searched)s FROM django_pgqueue_jobattempt)
+       AND id <= (SELECT max(id) FROM django_pgqueue_jobattempt)  -- Or the planner expects a third of the table.
        AND outcome = %(outcome)s
        AND worker ^@ ANY(%(processes)s::text[])
        -- A worker that was only stalled can lose its leases again.

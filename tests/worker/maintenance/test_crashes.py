@@ -10,6 +10,7 @@ from django.db.models.functions import Now
 
 from django_pgqueue.core.outcomes import Claim, ErrorRecord, Failed, Retried
 from django_pgqueue.db import leases
+from django_pgqueue.db.base import fetch
 from django_pgqueue.exceptions import UnstorableResult
 from django_pgqueue.models import Job, JobAttempt
 from django_pgqueue.testing import run_jobs
@@ -179,6 +180,25 @@ def test_more_jobs_than_a_batch_are_spread_over_an_hour():
         pass
 
     assert [round(delay / 60) for delay in delays(claims)] == list(range(1, 62))
+
+
+def test_recovery_reads_only_the_newest_attempts_without_a_workers_settings():
+    """Pruning frees space that new rows reuse, so the table isn't in the order of its IDs."""
+    ids = enqueue_jobs(300)
+    run_sql(
+        "INSERT INTO django_pgqueue_jobattempt (id, job_id, claim_version, attempt, outcome, counted, error_class,"
+        " fingerprint, message, traceback, worker, started_at, ended_at) OVERRIDING SYSTEM VALUE"
+        f" SELECT -n, {min(ids)} + mod(n, 300), n, 1, 'error', true, '', '', '', repeat('x', 200), '', now(), now()"
+        "   FROM generate_series(1, 3000) AS n ORDER BY md5(n::text)"
+    )
+    run_sql("ANALYZE django_pgqueue_jobattempt")
+    parameters = {"ids": ids[:1], "processes": [WORKER], "outcome": "lost", "searched": 10}
+
+    with transaction.atomic():
+        run_sql("SET LOCAL enable_bitmapscan = off")  # It would be chosen only because this table is small.
+        plan = "\n".join(line for (line,) in fetch(connection, f"EXPLAIN {leases.LOST_TOGETHER_SQL}", parameters))
+
+    assert "Seq Scan on django_pgqueue_jobattempt" not in plan, plan
 
 
 def test_trials_with_random_kills_shorten_only_the_turns():
