@@ -3,6 +3,7 @@
 import asyncio
 import logging
 from contextlib import closing
+from contextvars import ContextVar
 
 import psycopg
 import pytest
@@ -139,6 +140,18 @@ def test_only_the_fetch_is_recognized_among_the_steps_of_djangos_connect(fail, m
     failure = as_no_parameters(error_of_connecting())
 
     assert (failure and failure.alias) == ("default" if method == "get_connection_params" else None)
+
+
+def test_an_error_for_one_tenant_is_not_taken_for_an_outage(monkeypatch):
+    tenant, parameters = ContextVar("tenant", default="public"), DatabaseWrapper.get_connection_params
+    monkeypatch.setattr(
+        DatabaseWrapper, "get_connection_params", lambda self: {"public": parameters(self)}[tenant.get()]
+    )
+    tenant.set("deleted")
+    try:
+        assert as_no_parameters(error_of_connecting(), alias="default") is None
+    finally:
+        tenant.set("public")
 
 
 def test_an_invalid_setting_is_not_taken_for_a_failed_fetch(settings, monkeypatch):

@@ -8,6 +8,7 @@ Credentials that a backend adds there don't reach them.
 """
 
 import re
+from contextvars import Context
 from typing import Any
 
 import psycopg
@@ -83,7 +84,7 @@ def as_no_parameters(*raised: BaseException, alias: str | None = None) -> NoPara
     for wrapper in connections.all(initialized_only=True) if alias is None else [connections[alias]]:
         if wrapper.vendor == "postgresql":
             try:
-                connection_parameters(wrapper)
+                Context().run(connection_parameters, wrapper)  # An error for only the job's tenant is no outage.
             except NoParameters as failure:
                 if failure.error_class in map(type, raised):
                     return failure
