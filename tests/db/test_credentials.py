@@ -4,6 +4,7 @@ import asyncio
 import logging
 from contextlib import closing
 from contextvars import ContextVar
+from unittest import mock
 
 import psycopg
 import pytest
@@ -152,6 +153,16 @@ def test_an_error_for_one_tenant_is_not_taken_for_an_outage(monkeypatch):
         assert as_no_parameters(error_of_connecting(), alias="default") is None
     finally:
         tenant.set("public")
+
+
+def test_a_tenant_on_the_jobs_wrapper_is_not_taken_for_an_outage(monkeypatch):
+    by_tenant = {"public": connection.get_connection_params()}
+    monkeypatch.setattr(DatabaseWrapper, "tenant", "public", raising=False)
+    monkeypatch.setattr(DatabaseWrapper, "get_connection_params", lambda self: by_tenant[self.tenant])
+    connection.ensure_connection()
+
+    with mock.patch.object(connections["default"], "tenant", "deleted"):
+        assert as_no_parameters(KeyError("deleted"), alias="default") is None
 
 
 def test_an_invalid_setting_is_not_taken_for_a_failed_fetch(settings, monkeypatch):

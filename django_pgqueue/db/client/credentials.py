@@ -83,8 +83,10 @@ def as_no_parameters(*raised: BaseException, alias: str | None = None) -> NoPara
             return error
     for wrapper in connections.all(initialized_only=True) if alias is None else [connections[alias]]:
         if wrapper.vendor == "postgresql":
+            # An error for only the job's tenant is no outage, so use neither the job's wrapper nor its context.
+            unused = connections.create_connection(wrapper.alias)
             try:
-                Context().run(connection_parameters, wrapper)  # An error for only the job's tenant is no outage.
+                Context().run(connection_parameters, unused)
             except NoParameters as failure:
                 if failure.error_class in map(type, raised):
                     return failure
