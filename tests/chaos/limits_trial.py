@@ -67,7 +67,7 @@ SELECT job, lane, lane_limit, starts, CASE WHEN at < migration.applied THEN clai
  ORDER BY at, starts
 """
 LIVE_SQL = """
-SELECT count(*) + (SELECT count(*) FROM django_pgqueue_deferredcall) FROM django_pgqueue_job WHERE finished_at IS NULL
+SELECT count(*), (SELECT count(*) FROM django_pgqueue_deferredcall) FROM django_pgqueue_job WHERE finished_at IS NULL
 """
 STATUSES_SQL = "SELECT status, count(*) FROM django_pgqueue_job GROUP BY status"
 LAST_CALLS_SQL = """
@@ -297,22 +297,25 @@ def run(seconds, seed, workers_count, directory, release):
         *(in_thread(enqueue_in_pairs, priority, pairs, times=times) for priority in range(PAIRED)),
         *(in_thread(enqueue_slowly, seed + number, times=times) for number in range(2)),
     ]
+    faults_until = began + seconds
     if release:
         time.sleep(seconds / 4)
         print(f"migrating with jobs {dict(query(STATUSES_SQL))}", flush=True)
         migrate(None)
+        faults_until = time.monotonic() + seconds * 3 / 4  # A slow migration must not use up the time for faults.
     last_calls = {}
     threads += [
-        in_thread(operate, seed, began + seconds),
-        in_thread(enqueue_replacing, seed, began + seconds, last_calls),
+        in_thread(operate, seed, faults_until),
+        in_thread(enqueue_replacing, seed, faults_until, last_calls),
     ]
     kills = stops = 0
     forgotten = set()
+    is_upgraded = False
     left = 1
-    while left and time.monotonic() < began + 4 * seconds + 60:
+    while left and time.monotonic() < faults_until + 3 * seconds + 60:
         time.sleep(choice.uniform(0.2, 1.0))
         number = choice.randrange(workers_count)
-        if time.monotonic() < began + seconds:
+        if time.monotonic() < faults_until:
             roll = choice.random()
             if roll < 0.7 and (children := workers[number].children()):
                 with suppress(ProcessLookupError):
@@ -335,8 +338,16 @@ def run(seconds, seed, workers_count, directory, release):
             Job.objects.filter(task_path=lane_tasks.stops_its_order.module_path).requeue()
         forgotten |= {lane for (lane,) in query(FORGOTTEN_SQL) if not (release and lane.startswith("deferred"))}
         query(SHORTEN_TURNS_SQL)
-        [(left,)] = query(LIVE_SQL)
-        left += any(thread.is_alive() for thread in threads)
+        is_producing = any(thread.is_alive() for thread in threads)
+        [(live_jobs, deferred_calls)] = query(LIVE_SQL)
+        if release and deferred_calls and not (is_producing or live_jobs or is_upgraded):
+            # Old workers may drop a restored check too, any number of times, so such a call can need the full upgrade.
+            print(f"finishing the upgrade with {deferred_calls} deferred calls left", flush=True)
+            while workers:
+                workers.pop().kill_all()
+            workers.append(start_worker(directory, next(numbers), MORE_APPS=""))
+            is_upgraded = True
+        left = is_producing + live_jobs + deferred_calls
     for worker in workers:
         worker.kill_all()
     for thread in threads:
