@@ -7,7 +7,7 @@ from contextlib import closing, contextmanager
 
 import psycopg
 import pytest
-from django.db import ProgrammingError, connection
+from django.db import connection
 
 from django_pgqueue.db.client.connection import Session
 from django_pgqueue.db.client.reconnect import HangingCommits
@@ -106,22 +106,6 @@ def test_an_earlier_change_of_settings_hides_no_commit(monkeypatch, worker_role)
 
     with hanging_commit("pgqueue child 1 abc"):
         assert is_refused(**SYNCHRONOUS)
-
-
-@pytest.mark.parametrize(
-    "privilege",
-    ["SELECT ON pg_stat_activity", "EXECUTE ON FUNCTION pg_stat_get_activity", "SELECT ON pg_db_role_setting"],
-)
-def test_a_role_that_may_not_see_sessions_can_still_connect(worker_role, privilege):  # noqa: F811
-    run_sql(f"REVOKE {privilege} FROM PUBLIC")
-    try:
-        with database_alias("restricted", user=worker_role.name) as restricted, pytest.raises(ProgrammingError):
-            sql(restricted, f"{WAITING} AND EXISTS (SELECT FROM pg_db_role_setting)")
-
-        with absent_standby():
-            assert not is_refused(**SYNCHRONOUS, user=worker_role.name)
-    finally:
-        run_sql(f"GRANT {privilege} TO PUBLIC")
 
 
 @pytest.mark.parametrize(

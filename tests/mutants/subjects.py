@@ -41,7 +41,7 @@ TESTS = {
     "db/finalize.py": _OUTCOMES,
     "db/leases.py": (*_LEASES, _NOTIFICATIONS, "worker/maintenance/test_crashes.py"),
     "db/child_sessions.py": ("worker/maintenance/test_left_sessions.py",),
-    "db/monitoring/commits.py": ("faults/test_hanging_commits.py",),
+    "db/monitoring/commits.py": ("db/test_commit_waits.py",),
     "db/pruning.py": _PRUNING,
     "sql/pruning_1.sql": _PRUNING,
     "db/expiry.py": _EXPIRY,

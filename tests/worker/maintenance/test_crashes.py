@@ -150,7 +150,7 @@ def test_the_jobs_of_a_dead_child_do_not_wait_for_those_of_a_live_one(session):
 def test_jobs_do_not_wait_for_those_that_ended_otherwise_or_earlier(change):
     recover_expired(start_jobs(2))
     JobAttempt.objects.update(**change)
-    Job.objects.update(available_at=Now() + timedelta(days=1))
+    Job.objects.update(available_at=Now() + timedelta(days=1), claimed_at=Now() - timedelta(hours=2))
     claims = start_jobs(2)
 
     recover_expired(claims)
@@ -170,6 +170,18 @@ def test_jobs_on_different_attempts_take_turns_if_they_were_lost_before(earlier_
     recover_expired(claims)
 
     assert turns(claims) == expected
+
+
+def test_a_job_that_was_recovered_first_does_not_count_as_lost_before():
+    recover_expired(start_jobs(1, attempt=1))
+    JobAttempt.objects.update(worker="another")
+    lost_again = claim_jobs(1, f"{CHILD}/1")
+    Job.objects.update(attempts=3)
+    recover_expired(start_jobs(1))
+
+    recover_expired(lost_again)
+
+    assert turns(lost_again) == [0]
 
 
 def test_more_jobs_than_a_batch_are_spread_over_an_hour():

@@ -167,6 +167,30 @@ def test_a_backup_or_a_temporary_copy_of_the_table_protects_no_session(session, 
     assert not is_open(task)
 
 
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "REVOKE USAGE ON SCHEMA other FROM {role}",
+        "REVOKE SELECT ON other.django_pgqueue_job FROM {role}",
+        "DROP TABLE other.django_pgqueue_job; CREATE VIEW other.django_pgqueue_job AS SELECT 1 AS id;"
+        " GRANT SELECT ON other.django_pgqueue_job TO {role}",
+    ],
+    ids=["no usage", "no select", "view"],
+)
+def test_a_view_or_an_unreadable_table_protects_no_session(open_session, worker_role, server_is_old, statement):  # noqa: F811
+    role = worker_role.name
+    claim()
+    task = open_session(user=role)
+
+    with jobs_copied_to("other"), database_alias("restricted", user=role):
+        run_sql(f"GRANT USAGE ON SCHEMA other TO {role}; GRANT SELECT ON other.django_pgqueue_job TO {role}")
+        run_sql(statement.format(role=role))
+        with closing(MaintenanceSession(worker_config(database="restricted"))) as session:
+            recover_expired(session)
+
+    assert not is_open(task)
+
+
 def test_if_another_schemas_table_fails_the_jobs_are_recovered_and_the_log_says_why(session, open_session, caplog):
     job_id = claim()
     task = open_session()
