@@ -53,10 +53,20 @@ def absent_standby():
 @contextmanager
 def hanging_commit(name, **changes):
     parameters = {**connection.get_connection_params(), **SYNCHRONOUS, "application_name": name, **changes}
+    has_hung = threading.Event()
+
+    def keep_committing():  # The checkpointer may be the last to hear of the standby, so a commit can still succeed.
+        while not has_hung.is_set():
+            waiting.execute("CREATE TABLE written (); DROP TABLE written")
+
     with closing(psycopg.connect(**parameters, autocommit=True)) as waiting:
+        is_waiting = f"{WAITING} AND pid = {waiting.info.backend_pid}"
         with absent_standby():
-            commit = InThread(lambda: waiting.execute("CREATE TABLE written (); DROP TABLE written"))
-            wait_until(lambda: run_sql(WAITING) == [(1,)], "the commit to hang")
+            commit = InThread(keep_committing)
+            try:
+                wait_until(lambda: run_sql(is_waiting) == [(1,)], "the commit to hang")
+            finally:
+                has_hung.set()
             yield
         commit.result()
 
