@@ -9,7 +9,7 @@ After a failed attempt, the first of these that is set decides:
     4. the default: 15 seconds, multiplied by four for each further attempt and capped at one hour
 
 The default adds 0 to 20% of jitter, so that jobs that failed together are not retried together. Every delay is clamped
-to the range from zero to MAX_DELAY_SECONDS. Jobs that keep dying with the same process wait longer; see `take_turns`.
+to the range from zero to MAX_DELAY_SECONDS. Jobs that keep dying with the same process wait longer; see `core.turns`.
 
 This module only computes delays. `core.outcomes` decides whether a job is retried, and `db.finalize` stores the delay
 as the job's ``available_at``.
@@ -17,12 +17,10 @@ as the job's ``available_at``.
 
 import math
 import random
-from collections import Counter
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from datetime import UTC, datetime
 from inspect import iscoroutinefunction
-from itertools import pairwise
-from typing import Any, NamedTuple
+from typing import Any
 
 from django_pgqueue.compat import TaskResult
 from django_pgqueue.exceptions import Retry
@@ -34,10 +32,6 @@ MULTIPLIER = 4
 LONGEST_DELAY_SECONDS = 3600.0
 JITTER = 0.2
 MAX_DELAY_SECONDS = 366 * 24 * 3600.0
-TURN_MARGIN = 1.5  # A job may take longer to kill its process the next time.
-TURN_PAUSE_SECONDS = 5.0  # for polling, and for the process to be replaced
-MAX_TURN_WAIT_SECONDS = 3600.0
-MAX_TURNS = int(MAX_TURN_WAIT_SECONDS / TURN_PAUSE_SECONDS)  # No more of them fit.
 UNKNOWN_TASK_DELAY_SECONDS = 30.0
 MAX_UNKNOWN_TASK_DELAY_SECONDS = 600.0  # also how far ahead the health check searches for these jobs
 
@@ -74,10 +68,10 @@ class DoublingDelay:
 
 def default_delay(attempt: int) -> float:
     """Return the default delay in seconds after failed attempt number *attempt*, counted from 1."""
-    return _without_jitter(attempt) * (1 + random.uniform(0, JITTER))
+    return default_without_jitter(attempt) * (1 + random.uniform(0, JITTER))
 
 
-def _without_jitter(attempt: int) -> float:
+def default_without_jitter(attempt: int) -> float:
     steps = min(max(attempt - 1, 0), 20)  # reaches the cap without overflowing a float
     return min(FIRST_DELAY_SECONDS * MULTIPLIER**steps, LONGEST_DELAY_SECONDS)
 
@@ -136,64 +130,6 @@ def delay_after_loss(constant: float | None, attempt: int) -> float:
     A callable backoff does not apply, because there is no exception to pass to it.
     """
     return default_delay(attempt) if constant is None else constant
-
-
-class LostAttempt(NamedTuple):
-    """Attempt *number* of a job, lost with its process after *seconds*. *is_repeat* if an earlier one was lost too."""
-
-    job_id: int
-    number: int
-    attempts_left: int
-    seconds: float
-    is_repeat: bool
-
-
-def take_turns(constant: float | None, lost: Collection[LostAttempt]) -> dict[int, float]:
-    """
-    Return the delays in seconds, by job id, of the jobs that take turns after one process has *lost* their attempts.
-
-    If one job kills its process on every attempt, retries that start together die together. A job survives once it has
-    more attempts left than that one, which is unknown. So each job waits until that would be so for the jobs before it.
-    The order among equals is reversed each time, so that within two attempts, each job starts after each of the others.
-
-    If that would add more than MAX_TURN_WAIT_SECONDS, the jobs are spread over that time instead, and those with the
-    fewest attempts left go first. To jobs that are not in the result, `delay_after_loss` applies.
-
-    The result has no jitter and doesn't depend on the order of *lost*, so separate recoveries agree on it.
-    """
-
-    def usual_delay(attempt: int) -> float:
-        return _without_jitter(attempt) if constant is None else constant
-
-    suspects = _suspects(lost)
-    if not suspects:
-        return {}
-    suspects.sort(key=lambda each: (-each.attempts_left, each.job_id if each.attempts_left % 2 else -each.job_id))
-    # A job on its first attempt keeps its delay, but may be the cause too.
-    newcomers = [each for each in lost if each.number == 1 and each.attempts_left > suspects[0].attempts_left]
-    order = sorted(newcomers, key=lambda each: each.attempts_left)[-1:] + suspects
-    if len(order) == 1:
-        return {}
-
-    turn = TURN_MARGIN * max(each.seconds for each in newcomers + suspects) + TURN_PAUSE_SECONDS
-    delays = {each.job_id: usual_delay(each.number) for each in order}
-    for before, job in pairwise(order):
-        spare_attempts = min(before.attempts_left - job.attempts_left, MAX_TURNS)
-        retries = sum(usual_delay(before.number + 1 + index) + turn for index in range(spare_attempts))
-        delays[job.job_id] = max(delays[job.job_id], delays[before.job_id] + turn + retries)
-
-    if any(delays[each.job_id] - usual_delay(each.number) > MAX_TURN_WAIT_SECONDS for each in suspects):
-        step = MAX_TURN_WAIT_SECONDS / max(len(suspects) - 1, 1)
-        for position, job in enumerate(sorted(suspects, key=lambda each: each.attempts_left)):
-            delays[job.job_id] = usual_delay(job.number) + min(position * step, MAX_TURN_WAIT_SECONDS)
-    return {each.job_id: min(delays[each.job_id], MAX_DELAY_SECONDS) for each in suspects}
-
-
-def _suspects(lost: Collection[LostAttempt]) -> list[LostAttempt]:
-    """Return the retries that were lost again, or on the same attempt as another. One crash may be an accident."""
-    retries = [each for each in lost if each.number > 1 and each.attempts_left > 0]
-    counts = Counter(each.number for each in retries)
-    return [each for each in retries if each.is_repeat or counts[each.number] > 1]
 
 
 def unknown_task_delay(releases: int) -> float:

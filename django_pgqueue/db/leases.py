@@ -17,6 +17,7 @@ from django_pgqueue.core.errors import get_class_path
 from django_pgqueue.core.outcomes import Claim
 from django_pgqueue.core.queues import is_child_owner, worker_name_from_owner
 from django_pgqueue.core.states import AttemptOutcome
+from django_pgqueue.core.turns import LostAttempt, Turns, take_turns
 from django_pgqueue.exceptions import ClaimExpired
 
 from .attempts import RECORD_SQL, Record, record_parameters
@@ -285,31 +286,36 @@ def count_backends(connection: Connection, application_name: str, *, are_pooled:
     return fetch(connection, COUNT_BACKENDS_SQL, parameters)[0][0]
 
 
-def delays_after_loss(
+def turns_after_loss(
     connection: Connection,
     jobs: Sequence[Running],
     constant_delay: float | None,
     outcome: AttemptOutcome,
     process_of: Callable[[str], str],
-) -> list[float]:
+) -> Turns:
     """
-    Return the retry delays of *jobs*, whose attempts were lost with their processes; see `backoff.take_turns`.
+    Return the turns that apply to *jobs*, whose attempts were lost with their processes; see `core.turns`.
 
     The attempts will be recorded with *outcome*. *process_of* returns the start of an owner's name that identifies the
     process that died: a child or a whole worker. Other owners' jobs take no turns, because their names don't tell which
     of them share a process.
     """
-    turns: dict[int, float] = {}
+    turns: Turns = {}
     retries = [job for job in jobs if job.attempts > 1 and job.has_attempts_left and is_child_owner(job.claimed_by)]
     if retries:
         for lost in _lost_together(connection, retries, outcome, process_of):
-            turns |= backoff.take_turns(constant_delay, lost)
-    return [turns.get(job.id, backoff.delay_after_loss(constant_delay, job.attempts)) for job in jobs]
+            turns |= take_turns(constant_delay, lost)
+    return turns
+
+
+def turns_after_expiry(connection: Connection, jobs: Sequence[Running], constant_delay: float | None) -> Turns:
+    """Like `turns_after_loss`, for *jobs* whose leases have expired, so that their whole workers count as dead."""
+    return turns_after_loss(connection, jobs, constant_delay, AttemptOutcome.LOST, worker_name_from_owner)
 
 
 def _lost_together(
     connection: Connection, jobs: Sequence[Running], outcome: AttemptOutcome, process_of: Callable[[str], str]
-) -> list[list[backoff.LostAttempt]]:
+) -> list[list[LostAttempt]]:
     """Return the attempts that each process of *jobs* has lost."""
     processes = {process_of(job.claimed_by) for job in jobs}
     parameters = {
@@ -318,14 +324,19 @@ def _lost_together(
         "outcome": outcome.value,
         "searched": SEARCHED_ATTEMPTS,
     }
-    lost: dict[str, dict[int, backoff.LostAttempt]] = defaultdict(dict)
+    lost: dict[str, dict[int, LostAttempt]] = defaultdict(dict)
     noticed_at: dict[str, float] = {}  # Durations end at the first recovery, so that later ones get the same turns.
     rows = fetch(connection, LOST_TOGETHER_SQL, parameters)
     for owner, job_id, number, left, started_at, ended_at, is_repeat in rows:
         process = process_of(owner)
         seconds = max(noticed_at.setdefault(process, ended_at) - started_at, 0.0)
-        lost[process][job_id] = backoff.LostAttempt(job_id, number, left, seconds, is_repeat)
+        lost[process][job_id] = LostAttempt(job_id, number, left, seconds, is_repeat)
     return [list(lost[process].values()) for process in processes]
+
+
+def retry_delays(jobs: Sequence[Running], constant_delay: float | None, turns: Turns) -> list[float]:
+    """Return the delay of each of the lost *jobs*: its turn if it has one, or *constant_delay*, or the default."""
+    return [turns.get(job.id, backoff.delay_after_loss(constant_delay, job.attempts)) for job in jobs]
 
 
 def recover(
@@ -354,12 +365,14 @@ def recover(
 
 
 def recover_lost(
-    connection: Connection, jobs: Sequence[Running], constant_delay: float | None = None
+    connection: Connection, jobs: Sequence[Running], constant_delay: float | None = None, turns: Turns | None = None
 ) -> list[Recovered]:
     """
     Recover *jobs*, which this transaction has locked because their leases expired.
 
-    They are retried after *constant_delay* seconds, or after the default backoff, unless they take turns.
+    They are retried after their `retry_delays`. The *turns* are looked up unless the caller has done so.
     """
-    delays = delays_after_loss(connection, jobs, constant_delay, AttemptOutcome.LOST, worker_name_from_owner)
+    if turns is None:
+        turns = turns_after_expiry(connection, jobs, constant_delay)
+    delays = retry_delays(jobs, constant_delay, turns)
     return recover(connection, jobs, delays, AttemptOutcome.LOST, get_class_path(ClaimExpired), EXPIRED_TEXT)

@@ -7,7 +7,8 @@ from random import Random
 import pytest
 
 from django_pgqueue.core import backoff
-from django_pgqueue.core.backoff import MAX_DELAY_SECONDS, LostAttempt, delay_after_loss, take_turns
+from django_pgqueue.core.backoff import MAX_DELAY_SECONDS, delay_after_loss
+from django_pgqueue.core.turns import LostAttempt, take_turns
 
 HOUR = 3600.0
 CONSTANTS = [None, 0.0, 1.0, 30.0, 900.0]
@@ -47,7 +48,7 @@ def dead_letters(random, culprit, others, constant, notice_seconds):
 
 
 def simulate(seed, monkeypatch, *, others, culprit_seconds, attempts):
-    """Return the ids of the innocent jobs that fail. *attempts* returns a job's allowed and used attempts."""
+    """Return the ids of the innocent jobs that fail. *attempts* returns a job's allowed, used and lost attempts."""
     random = Random(seed)
     monkeypatch.setattr(backoff, "random", random)
     culprit_id, *ids = random.sample(range(1, 100), others + 1)
@@ -73,6 +74,28 @@ def test_jobs_that_had_failed_before_survive_too(monkeypatch, others):
             seed, monkeypatch, others=others, culprit_seconds=60, attempts=lambda random: (5, random.choice([0, 1]))
         )
         assert not failed, f"seed {seed}"
+
+
+@pytest.mark.parametrize("used", [1, 2, 6])
+def test_four_attempts_left_are_enough_whatever_became_of_earlier_ones(monkeypatch, used):
+    def attempts(random):
+        return used + 4, used, random.choice([0, used])
+
+    for seed in range(300):
+        assert not simulate(seed, monkeypatch, others=3, culprit_seconds=900, attempts=attempts), f"seed {seed}"
+
+
+def test_the_example_in_the_docstring():
+    def crash(number, *ids):
+        return take_turns(60.0, [LostAttempt(each, number, 5 - number, 10.0, number > 1) for each in ids])
+
+    assert [crash(1, 1, 2, 3), crash(2, 1, 2, 3), crash(3, 1, 2)] == [{}, {1: 60, 2: 80, 3: 100}, {2: 60, 1: 80}]
+
+
+def test_a_suspect_outwaits_the_new_job_with_the_most_attempts():
+    lost = [LostAttempt(1, 2, 3, 2.0, True), LostAttempt(2, 1, 4, 10.0, False), LostAttempt(3, 1, 5, 2.0, False)]
+
+    assert take_turns(None, lost) == {1: 15 + 20 + 60 + 20 + 240 + 20}
 
 
 def test_turns_add_at_most_an_hour_in_whatever_order_the_jobs_are_given():
@@ -103,10 +126,17 @@ def test_turns_add_at_most_an_hour_in_whatever_order_the_jobs_are_given():
     [
         [LostAttempt(job_id, 1, 4, 10.0, False) for job_id in range(4)],
         [LostAttempt(number, number, 5 - number, 10.0, False) for number in (1, 2, 3, 4)],
+        [LostAttempt(0, 1, 4, 600.0, False), *(LostAttempt(job_id, 2, 3, 10.0, False) for job_id in (1, 2, 3))],
         [LostAttempt(1, 2, 3, 10.0, True)],
         [LostAttempt(1, 2, 3, 10.0, True), LostAttempt(2, 2, 0, 10.0, True), LostAttempt(3, 1, 0, 10.0, False)],
     ],
-    ids=["first attempts", "a first crash on different attempts", "alone", "beside dead letters"],
+    ids=[
+        "first attempts",
+        "a first crash on different attempts",
+        "on the same attempt",
+        "alone",
+        "beside dead letters",
+    ],
 )
 def test_nobody_takes_turns_after_a_single_crash_or_alone(lost):
     assert take_turns(None, lost) == {}

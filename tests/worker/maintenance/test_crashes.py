@@ -1,5 +1,6 @@
 """Recovery separates the jobs that keep dying together, and says what may have killed them."""
 
+import re
 import time
 from datetime import timedelta
 
@@ -44,11 +45,15 @@ TURN_SECONDS = 305
 IS_DUE = Q(status="pending", available_at__lte=Now())
 
 
-def start_jobs(count, owner=f"{CHILD}/1", attempt=2):
-    """Return the claims of new jobs that have been running their *attempt* for RAN_SECONDS."""
+def start_jobs(count, owner=f"{CHILD}/1", attempt=2, was_lost=True):
+    """Return the claims of new jobs that have been running their *attempt* for RAN_SECONDS. Their first *was_lost*."""
     ids = enqueue_jobs(count)
     claims = claim_jobs(count, owner)
     Job.objects.filter(pk__in=ids).update(attempts=attempt, claimed_at=Now() - timedelta(seconds=RAN_SECONDS))
+    if was_lost and attempt > 1:
+        times = dict.fromkeys(["started_at", "ended_at"], Now() - timedelta(days=1))
+        for job_id in ids:
+            JobAttempt.objects.create(job_id=job_id, claim_version=0, attempt=1, outcome="lost", counted=True, **times)
     return [Claim(*claim) for claim in sorted(claims)]  # without their tokens, which have changed
 
 
@@ -66,6 +71,17 @@ def recover_child(session, claims, cause="SIGKILL", slots=4):
     DeadChildren(config, session, Quarantine("recovered"), list).recover(child)
 
 
+def recover_as_a_worker(session, monkeypatch, claims, dead):
+    if dead == "child":
+        recover_child(session, claims)
+        return
+    monkeypatch.setattr(recovery, "CONFIRM_SECONDS", 0.0)
+    for claim in claims:
+        expire_lease(claim.job_id)
+    config = worker_config(constant_delay=0.0)
+    DeadWorkers(config, session, Heartbeat(config, session, children=list), Quarantine("recovered"), list).recover()
+
+
 def delays(claims):
     jobs = Job.objects.filter(pk__in=[claim.job_id for claim in claims], status="pending").order_by("pk")
     return [delay_of(job) for job in jobs]
@@ -81,7 +97,7 @@ def turns(claims):
 
 @pytest.mark.parametrize(("attempt", "expected"), [(1, [0, 0, 0, 0]), (2, [0, 1, 2, 3]), (3, [3, 2, 1, 0])])
 @pytest.mark.parametrize("dead", ["child", "worker"])
-def test_jobs_take_turns_from_their_second_attempt_on(session, dead, attempt, expected):
+def test_jobs_take_turns_from_their_second_crash_on(session, dead, attempt, expected):
     claims = start_jobs(4, attempt=attempt)
 
     if dead == "child":
@@ -90,6 +106,26 @@ def test_jobs_take_turns_from_their_second_attempt_on(session, dead, attempt, ex
         recover_expired(claims)
 
     assert turns(claims) == expected
+
+
+@pytest.mark.parametrize("dead", ["child", "worker"])
+def test_one_crash_delays_no_retry(session, monkeypatch, caplog, dead):
+    claims = start_jobs(1, attempt=1) + start_jobs(3, was_lost=False)
+
+    recover_as_a_worker(session, monkeypatch, claims, dead)
+
+    assert turns(claims) == [0, 0, 0, 0]
+    assert "take turns" not in caplog.text
+
+
+@pytest.mark.parametrize("dead", ["child", "worker"])
+def test_only_jobs_that_were_lost_before_wait_and_the_log_says_how_long(session, monkeypatch, caplog, dead):
+    claims = start_jobs(3) + start_jobs(1, was_lost=False)
+
+    recover_as_a_worker(session, monkeypatch, claims, dead)
+
+    [logged] = re.findall(r"take turns, so 3 job\(s\) will wait up to (\d+) s", caplog.text)
+    assert turns(claims) == [0, 1, 2, 0] and round(int(logged) / TURN_SECONDS) == 2
 
 
 def test_turns_are_the_same_if_leases_expire_one_by_one():
@@ -177,7 +213,7 @@ def test_a_job_that_was_recovered_first_does_not_count_as_lost_before():
     JobAttempt.objects.update(worker="another")
     lost_again = claim_jobs(1, f"{CHILD}/1")
     Job.objects.update(attempts=3)
-    recover_expired(start_jobs(1))
+    recover_expired(start_jobs(1, was_lost=False))
 
     recover_expired(lost_again)
 
@@ -231,25 +267,18 @@ def test_trials_with_random_kills_shorten_only_the_turns():
     [("SIGKILL", 4, ["memory", "Another job"]), ("SIGKILL", 1, ["memory"]), ("SIGSEGV", 4, ["Another job"])],
 )
 def test_the_error_of_a_crash_suggests_the_likely_causes(session, cause, slots, hints):
-    recover_child(session, start_jobs(1), cause, slots)
+    recover_child(session, start_jobs(1, was_lost=False), cause, slots)
 
     assert [hint for hint in ("memory", "Another job") if hint in JobAttempt.objects.get().message] == hints
 
 
 @pytest.mark.parametrize("dead", ["child", "worker"])
 def test_only_the_log_names_the_jobs_that_died_together(session, caplog, monkeypatch, dead):
-    monkeypatch.setattr(recovery, "CONFIRM_SECONDS", 0.0)
     monkeypatch.setattr(recovery, "MAX_LISTED_JOBS", 2)
-    first, second, _ = claims = start_jobs(3)
+    first, second, _ = claims = start_jobs(3, was_lost=False)
     path = Job.objects.first().task_path
 
-    if dead == "child":
-        recover_child(session, claims)
-    else:
-        for claim in claims:
-            expire_lease(claim.job_id)
-        heartbeat = Heartbeat(worker_config(), session, children=list)
-        DeadWorkers(worker_config(), session, heartbeat, Quarantine("recovered"), list).recover()
+    recover_as_a_worker(session, monkeypatch, claims, dead)
 
     assert f": {first.job_id} ({path}), {second.job_id} ({path}) and 1 others." in caplog.text
     assert [path in attempt.message for attempt in JobAttempt.objects.all()] == [False] * 3
@@ -258,7 +287,7 @@ def test_only_the_log_names_the_jobs_that_died_together(session, caplog, monkeyp
 @pytest.mark.parametrize("attempt", [4, 5], ids=["retrying", "failed"])
 @pytest.mark.parametrize(("cause", "mentions_memory"), [("child", True), ("worker", True), ("plain error", False)])
 def test_doctor_points_to_the_log_if_there_is_no_traceback(session, cause, mentions_memory, attempt):
-    claims = start_jobs(3, attempt=attempt)
+    claims = start_jobs(3, attempt=attempt, was_lost=False)
     if cause == "child":
         recover_child(session, claims)
     elif cause == "worker":
