@@ -20,7 +20,7 @@ from django_pgqueue.db.client.connection import Session
 from django_pgqueue.db.client.credentials import (
     LATE_CREDENTIALS_HINT,
     NoParameters,
-    as_no_parameters,
+    confirm_credentials_outage,
     connection_parameters,
     may_add_credentials_late,
 )
@@ -138,7 +138,7 @@ def test_the_cause_is_logged_once_in_each_outage_even_after_another_error(caplog
 def test_only_the_fetch_is_recognized_among_the_steps_of_djangos_connect(fail, method):
     fail(OSError("no route"), method)
 
-    failure = as_no_parameters(error_of_connecting())
+    failure = confirm_credentials_outage(error_of_connecting())
 
     assert (failure and failure.alias) == ("default" if method == "get_connection_params" else None)
 
@@ -150,7 +150,7 @@ def test_an_error_for_one_tenant_is_not_taken_for_an_outage(monkeypatch):
     )
     tenant.set("deleted")
     try:
-        assert as_no_parameters(error_of_connecting(), alias="default") is None
+        assert confirm_credentials_outage(error_of_connecting(), alias="default") is None
     finally:
         tenant.set("public")
 
@@ -162,7 +162,36 @@ def test_a_tenant_on_the_jobs_wrapper_is_not_taken_for_an_outage(monkeypatch):
     connection.ensure_connection()
 
     with mock.patch.object(connections["default"], "tenant", "deleted"):
-        assert as_no_parameters(KeyError("deleted"), alias="default") is None
+        with pytest.raises(KeyError) as raised:
+            connection.connect()
+
+        assert confirm_credentials_outage(raised.value, alias="default") is None
+
+
+@pytest.mark.parametrize("alias", [None, "default"])
+def test_an_error_outside_a_login_fetches_no_token(monkeypatch, alias):
+    def connect():
+        raise TimeoutError("the payment")
+
+    connection.ensure_connection()
+    monkeypatch.setattr(DatabaseWrapper, "get_connection_params", fetch := mock.Mock(side_effect=TimeoutError))
+    with pytest.raises(TimeoutError) as raised:
+        connect()
+
+    assert confirm_credentials_outage(raised.value, alias=alias) is None
+    fetch.assert_not_called()
+
+
+def test_a_fetch_outside_djangos_connect_is_recognized(monkeypatch):
+    def get_connection_params(self):
+        raise TimeoutError
+
+    connection.ensure_connection()
+    monkeypatch.setattr(DatabaseWrapper, "get_connection_params", get_connection_params)
+    with pytest.raises(TimeoutError) as raised:
+        connection.get_connection_params()
+
+    assert confirm_credentials_outage(raised.value).alias == "default"
 
 
 def test_an_invalid_setting_is_not_taken_for_a_failed_fetch(settings, monkeypatch):
@@ -171,7 +200,7 @@ def test_an_invalid_setting_is_not_taken_for_a_failed_fetch(settings, monkeypatc
 
     error = error_of_connecting()
 
-    assert isinstance(error, ImproperlyConfigured) and as_no_parameters(error) is None
+    assert isinstance(error, ImproperlyConfigured) and confirm_credentials_outage(error) is None
 
 
 def test_a_task_source_waits_for_a_token_but_not_after_other_errors(fail):

@@ -8,7 +8,7 @@ from django.db import connection
 
 from django_pgqueue.db.client.credentials import LATE_CREDENTIALS_HINT
 from django_pgqueue.models import Job
-from tests.support.app.worker_tasks import async_leave_mark, leave_mark
+from tests.support.app.worker_tasks import async_leave_mark, leave_mark, lose_the_network
 from tests.support.helpers import new_job, row, run_sql
 from tests.support.token_backend.base import SECRET
 from tests.support.workers import OFTEN, FreshWorker, PipeControlledJob, wait_for_status
@@ -37,6 +37,16 @@ def enqueue_single_attempt(task=leave_mark):
 def assert_stops_cleanly(worker):
     assert worker.stop() == 0
     assert "Traceback" not in worker.log and SECRET not in worker.log
+
+
+def test_a_tasks_own_error_stays_its_own_during_an_outage(start, outage):
+    start()
+    wait_for_status(enqueue_single_attempt(), "done")
+    outage.touch()
+
+    wait_for_status(job_id := enqueue_single_attempt(lose_the_network), "failed")
+
+    assert row(job_id, "claim_version", "last_error") == (1, "ConnectionError: No route to /pay")
 
 
 def test_a_running_job_outlasts_a_reconnect_without_a_token(start, outage, tmp_path):

@@ -8,6 +8,7 @@ Credentials that a backend adds there don't reach them.
 """
 
 import re
+import traceback
 from contextvars import Context
 from typing import Any
 
@@ -71,16 +72,18 @@ def configured_parameters(wrapper: BaseDatabaseWrapper) -> dict[str, Any]:
     return {**options, "host": wrapper.settings_dict.get("HOST") or options.get("host")}
 
 
-def as_no_parameters(*raised: BaseException, alias: str | None = None) -> NoParameters | None:
+def confirm_credentials_outage(*raised: BaseException, alias: str | None = None) -> NoParameters | None:
     """
     Return `NoParameters` if one of the errors was *raised* by the backend of *alias*, or else of any database.
 
-    Django lets such an error through unchanged. So the backend is asked again, and the error counts as its own if it
-    raises another of that class.
+    Django lets such an error through unchanged. So if one comes from a login, the backend is asked again, which may
+    fetch a token. The outage is confirmed if it raises another error of that class.
     """
     for error in raised:
         if isinstance(error, NoParameters) and alias in (None, error.alias):
             return error
+    if not (classes := {type(error) for error in raised if _comes_from_login(error)}):
+        return None
     for wrapper in connections.all(initialized_only=True) if alias is None else [connections[alias]]:
         if wrapper.vendor == "postgresql":
             # An error for only the job's tenant is no outage, so use neither the job's wrapper nor its context.
@@ -88,9 +91,17 @@ def as_no_parameters(*raised: BaseException, alias: str | None = None) -> NoPara
             try:
                 Context().run(connection_parameters, unused)
             except NoParameters as failure:
-                if failure.error_class in map(type, raised):
+                if failure.error_class in classes:
                     return failure
     return None
+
+
+def _comes_from_login(error: BaseException) -> bool:
+    # A decorator can raise outside get_connection_params(), and Django's pool calls that method outside connect().
+    return any(
+        frame.f_code.co_name == "get_connection_params" or frame.f_code.co_qualname == "BaseDatabaseWrapper.connect"
+        for frame, _line in traceback.walk_tb(errors.get_traceback(error))
+    )
 
 
 def is_failed_login(error: psycopg.Error) -> bool:

@@ -7,7 +7,7 @@ from django.core.management.base import BaseCommand, CommandError, CommandParser
 from django.db import Error
 
 from django_pgqueue.core.text import escape_line
-from django_pgqueue.db.client.credentials import as_no_parameters
+from django_pgqueue.db.client.credentials import confirm_credentials_outage
 from django_pgqueue.db.client.reconnect import describe, migrate_command
 
 from ..arguments import get_backend, unsupported_database
@@ -72,6 +72,6 @@ class Command(BaseCommand):
             cause.add_note(migrate_command(backend.database))
             raise CommandError(escape_line(describe(cause))) from error
         except Exception as error:
-            if failure := as_no_parameters(error):
+            if failure := confirm_credentials_outage(error):
                 raise CommandError(escape_line(describe(failure))) from None
             raise

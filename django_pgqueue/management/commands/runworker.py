@@ -22,7 +22,7 @@ from django_pgqueue.core.parsing import MEGABYTE, parse_choice, parse_duration, 
 from django_pgqueue.core.queue_lists import shown_queues
 from django_pgqueue.core.queues import Queues
 from django_pgqueue.db.client.connection import disable_django_pools
-from django_pgqueue.db.client.credentials import as_no_parameters
+from django_pgqueue.db.client.credentials import confirm_credentials_outage
 from django_pgqueue.db.scan import waiting_queues
 from django_pgqueue.worker import launch, private_names, system
 from django_pgqueue.worker.config import MAX_CONCURRENCY, WorkerConfig
@@ -238,7 +238,7 @@ class Command(BaseCommand):
         try:
             return super().execute(*args, **options)
         except Exception as error:
-            if failure := as_no_parameters(error):
+            if failure := confirm_credentials_outage(error):
                 raise CommandError(f"The worker cannot start: {failure}") from None
             raise
 

@@ -17,7 +17,7 @@ from django_pgqueue.core.errors import exception_chain
 from django_pgqueue.core.outcomes import Cancelled, DatabaseFault, Failed, Released, Retried
 from django_pgqueue.core.text import one_line
 from django_pgqueue.db.base import is_read_only
-from django_pgqueue.db.client.credentials import as_no_parameters
+from django_pgqueue.db.client.credentials import confirm_credentials_outage
 from django_pgqueue.exceptions import Cancel, Fail
 from django_pgqueue.execution.atomic import LateCommit
 from django_pgqueue.execution.attempt import FinishedAttempt
@@ -77,7 +77,7 @@ def _find_fault(error: BaseException, database: str, attempted: FinishedAttempt)
             was_demoted = is_from_second_connection(link) or _was_demoted_during(attempted)
             sessions.expire_all()
             return (DatabaseFault.READ_ONLY, READ_ONLY_MESSAGE) if was_demoted else None
-    if failure := as_no_parameters(*_causes(error), alias=database):
+    if failure := confirm_credentials_outage(*_causes(error), alias=database):
         return DatabaseFault.REFUSED_LOGIN, f"{LOGIN_MESSAGE}: {failure}"
     return None
 

@@ -289,6 +289,11 @@ def read_all_input():
 
 
 @task
+def lose_the_network():
+    raise ConnectionError("No route to /pay")
+
+
+@task
 def fork_and_terminate():
     """Fork and terminate a process, as a multiprocessing pool does on exit. Return its exit code."""
     forked = multiprocessing.get_context("fork").Process(target=_wait_for_ever)
