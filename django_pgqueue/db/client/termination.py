@@ -8,22 +8,28 @@ test leaves an error in PostgreSQL's log, so it is made only when there is a ses
 The statements have a timeout of their own, because no watchdog knows some of these connections.
 """
 
+import errno
+import os
 from collections.abc import Collection, Iterable
 from contextlib import closing
 from typing import Any, NamedTuple
 
 import psycopg
+from django.core.exceptions import ImproperlyConfigured
 from django.db import connections
 from psycopg import sql
+from psycopg.conninfo import conninfo_attempts
 from psycopg.pq import ExecStatus
 from psycopg.pq.abc import PGresult
 
 from django_pgqueue.core.system import monotonic, wait_until_ready
 from django_pgqueue.core.text import one_line
 
-from .credentials import connection_parameters
+from .credentials import NoParameters, connection_parameters
 
 OTHER_ALIAS_SECONDS = 2  # For a login, and again for the test. libpq's minimum, because heartbeats wait meanwhile.
+MAX_PID = 2**22  # On Linux. PgBouncer reports a random number instead, which is nearly always out of range.
+PGBOUNCER_FULL = ("no more connections allowed", "client connections exceeded")
 
 # Sessions belong to the login role; see `base.as_login_role`. The two statements share a transaction.
 SESSIONS_SQL = """
@@ -75,14 +81,22 @@ def terminate(
 
 def other_aliases(alias: str, databases: Collection[str]) -> list[str]:
     """Return one alias for each address, other than that of *alias*, at which the project may use the *databases*."""
-    by_address = {
-        _address(each): each
-        for each in connections
-        if connections[each].vendor == "postgresql"
-        and (not (name := connections[each].settings_dict["NAME"]) or name in databases)  # A service file may name it.
-    }
+    by_address = {_address(each): each for each in connections if _may_use(each, databases)}
     by_address.pop(_address(alias), None)
     return list(by_address.values())
+
+
+def _may_use(alias: str, databases: Collection[str]) -> bool:
+    wrapper = connections[alias]
+    if wrapper.vendor != "postgresql":
+        return False
+    if name := wrapper.settings_dict["NAME"]:
+        return name in databases
+    try:  # A service file or the backend may have the name. Otherwise Django refuses to connect.
+        connection_parameters(wrapper)
+    except NoParameters as failure:
+        return failure.error_class is not ImproperlyConfigured
+    return True
 
 
 def _address(alias: str) -> tuple[str, ...]:
@@ -92,15 +106,45 @@ def _address(alias: str) -> tuple[str, ...]:
 
 
 def _check_alias(alias: str) -> Spared | None:
-    """A full Pgpool-II accepts no login, so an alias that doesn't respond may be behind one."""
     try:
-        parameters = {**connection_parameters(connections[alias]), "connect_timeout": OTHER_ALIAS_SECONDS}
-        with closing(psycopg.connect(**parameters)) as connection:
-            if _is_pgpool(connection, OTHER_ALIAS_SECONDS):
-                return Spared(f"the database {alias!r} is behind Pgpool-II, where that would cause a failover")
+        if _leads_to_pgpool({**connection_parameters(connections[alias]), "connect_timeout": OTHER_ALIAS_SECONDS}):
+            return Spared(f"the database {alias!r} is behind Pgpool-II, where that would cause a failover")
     except psycopg.Error as error:
         return Spared(f"testing whether the database {alias!r} is behind Pgpool-II failed ({one_line(error)})")
     return None
+
+
+def _leads_to_pgpool(parameters: dict[str, Any]) -> bool:
+    """Raise if that is unknown. A full Pgpool-II accepts no login, so an address that doesn't respond may be one."""
+    doubts = []
+    attempt: dict[str, Any]
+    for attempt in conninfo_attempts(parameters):  # As psycopg tries them, but it would raise only the last error.
+        try:
+            connection = psycopg.connect(**attempt)
+        except psycopg.Error as error:
+            if not _rules_out_pgpool(error):
+                doubts.append(error)
+            continue
+        with closing(connection):
+            has_real_pid = 0 < connection.info.backend_pid <= MAX_PID
+            try:
+                return _is_pgpool(connection, OTHER_ALIAS_SECONDS)
+            except psycopg.OperationalError:
+                if has_real_pid:
+                    raise
+                return False  # Another pooler is full, perhaps of clients that wait for the locks of those sessions.
+    if doubts:
+        raise doubts[0]
+    return False
+
+
+def _rules_out_pgpool(error: psycopg.Error) -> bool:
+    """Return whether a login has failed because nothing listens, or PgBouncer is full. libpq gives no code for it."""
+    nothing_listens = os.strerror(errno.ECONNREFUSED), os.strerror(errno.ENOENT)
+    reasons = [line.rpartition("failed: ")[2] for line in str(error).splitlines() if "failed: " in line]
+    return bool(reasons) and all(
+        reason in nothing_listens or any(text in reason for text in PGBOUNCER_FULL) for reason in reasons
+    )
 
 
 def _is_pgpool(connection: psycopg.Connection[Any], timeout_seconds: float) -> bool:

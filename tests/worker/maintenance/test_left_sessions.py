@@ -1,6 +1,7 @@
 """Recovery ends the sessions of a dead or lost child, and no others."""
 
 import signal
+import socket
 import time
 from contextlib import ExitStack, closing, contextmanager
 from unittest import mock
@@ -35,6 +36,8 @@ from tests.support.helpers import (
     wait_until,
     worker_config,
 )
+from tests.support.pooler import pooler_of_test_server
+from tests.support.probes import free_port
 from tests.support.proxy import Proxy
 from tests.support.roles import worker_role  # noqa: F401
 from tests.support.workers import RECOVERING, barrier, expire_until_recovered, wait_for_mark, wait_for_status
@@ -266,20 +269,76 @@ def test_pgpool_is_looked_for_only_if_there_is_a_session_to_end(session, monkeyp
     is_pgpool.assert_not_called()
 
 
-@pytest.mark.parametrize(("name", "stays"), [(None, True), ("", True), ("reports", False)])
-def test_an_alias_that_cannot_be_tested_for_pgpool_protects_its_database(
-    session, open_session, caplog, tmp_path, name, stays
-):
+@pytest.mark.parametrize(
+    ("changes", "stays"),
+    [
+        ({}, True),
+        ({"NAME": "reports"}, False),
+        ({"NAME": ""}, False),
+        ({"NAME": "", "OPTIONS": {"service": "x"}}, True),
+    ],
+)
+def test_an_alias_that_cannot_be_tested_for_pgpool_protects_its_database(session, open_session, caplog, changes, stays):
     job_id = claim()
     task = open_session()
     with configured_alias("elsewhere") as elsewhere:
-        elsewhere.settings_dict.update(HOST=str(tmp_path), **({} if name is None else {"NAME": name}))
+        elsewhere.settings_dict.update(PORT="no number", **changes)
 
         assert recover_dead(session)
 
     assert row(job_id, "status") == ("pending",)
     assert is_open(task) == stays
     assert ("whether the database 'elsewhere' is behind Pgpool-II" in caplog.text) == stays
+
+
+@both_ways
+@pytest.mark.parametrize("hosts", ["127.0.0.1", "/no/such/folder", "127.0.0.1,/no/such/folder"])
+def test_an_address_at_which_nothing_listens_protects_no_session(session, open_session, recover, hosts):
+    claim()
+    task = open_session()
+    with configured_alias("replica") as replica:
+        replica.settings_dict.update(HOST=hosts, PORT=free_port())
+
+        recover(session)
+
+    assert not is_open(task)
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("ports", ["{silent},{closed}", "{closed},{silent}"])
+def test_an_address_that_does_not_respond_may_be_a_full_pgpool(session, open_session, ports):
+    claim()
+    task = open_session()
+    with socket.create_server(("127.0.0.1", 0)) as silent, configured_alias("pooled") as pooled:
+        ports = ports.format(silent=silent.getsockname()[1], closed=free_port())
+        pooled.settings_dict.update(HOST="127.0.0.1,127.0.0.1", PORT=ports)
+
+        recover_dead(session)
+
+    assert is_open(task)
+
+
+def test_a_server_that_stalls_after_the_login_may_be_pgpool(monkeypatch):
+    monkeypatch.setattr(termination, "PGPOOL_SQL", "SELECT pg_advisory_xact_lock_shared(9)")
+    monkeypatch.setattr(termination, "OTHER_ALIAS_SECONDS", 0.01)
+
+    with barrier(9), pytest.raises(psycopg.OperationalError, match="no response"):
+        termination._leads_to_pgpool(connection.get_connection_params())
+
+
+@pytest.mark.pgbouncer
+@pytest.mark.parametrize("limit", ["", "max_client_conn = 1", "query_wait_timeout = 0.1"])
+def test_a_full_pgbouncer_protects_no_session(session, open_session, limit):
+    claim()
+    task = open_session()
+    with pooler_of_test_server("transaction", pool_size=1, settings=limit) as pooler, configured_alias("web") as web:
+        web.settings_dict.update(HOST="127.0.0.1", PORT=pooler.conninfo["port"])
+        open_session("request", **pooler.conninfo)
+
+        for _ in range(3):  # One of a thousand random numbers looks like a pid.
+            recover_dead(session)
+
+    assert not is_open(task)
 
 
 def test_another_direct_address_protects_no_session(session, open_session):
