@@ -6,6 +6,7 @@ UNTIDY_MINUTES=20 makes the tests last that long together, and UNTIDY_SEED choos
 
 import os
 import random
+import signal
 import time
 from contextlib import suppress
 from itertools import count
@@ -269,6 +270,22 @@ def test_the_processes_of_an_interrupted_task_end_with_its_child(start_worker, n
 
     wait_until(lambda: not is_alive(int(mark.made_by)), "the process to end")
     wait_until(lambda: not Path("/dev/shm", mark.note).exists(), "its shared memory to be deleted")
+
+
+@pytest.mark.linux
+def test_a_detached_server_outlives_the_interrupted_job_that_started_it(start_worker):
+    result = parts.start_servers.enqueue()
+    worker = start_worker("--grace", "1", **OFTEN).wait_ready()
+    wait_until(lambda: Mark.objects.count() == 3)
+    child, pids = worker.child_pid, {mark.note: int(mark.made_by) for mark in Mark.objects.all()}
+    try:
+        cancel_running(result.id)
+
+        wait_until(lambda: not is_alive(child) and not is_alive(pids["plain"]), "the child to exit")
+        assert is_alive(pids["session"]) and is_alive(pids["group"])
+    finally:
+        for pid in filter(is_alive, pids.values()):
+            os.kill(pid, signal.SIGKILL)
 
 
 # ---- threads that aren't the worker's

@@ -176,7 +176,7 @@ class Slots:
     def remaining_programs(self) -> set[int]:
         """Return the process ids of the programs that interrupted attempts may have left, when the child exits."""
         processes = awaited_in_foreign_threads(self._created_at)
-        processes |= {each for each in self.runner.spared_programs.copy() if each.is_running}
+        processes |= {each for each in self.runner.spared_programs.copy() if each.is_running and not each.is_detached}
         for job in self.running():
             if stop := job.stop:
                 processes |= stop.remaining_programs()

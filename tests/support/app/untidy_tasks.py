@@ -443,6 +443,15 @@ def join_several_processes():
         process.join()
 
 
+@task(max_attempts=1)
+def start_servers():
+    for note, options in ("session", {"start_new_session": True}), ("group", {"process_group": 0}), ("plain", {}):
+        background.add(server := subprocess.Popen(["sleep", "600"], **options))
+        Mark.objects.create(note=note, made_by=str(server.pid))
+    while True:
+        time.sleep(0.01)
+
+
 @task
 def use_a_process_pool(seconds):
     pid = process_pool().submit(os.getpid).result()

@@ -289,7 +289,7 @@ def read_all_input():
 
 
 @task
-def lose_the_network():
+def lose_the_network(note):
     raise ConnectionError("No route to /pay")
 
 

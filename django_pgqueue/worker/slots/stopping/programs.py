@@ -46,6 +46,13 @@ class Process(NamedTuple):
     def is_running(self) -> bool:
         return self in _running([self.pid])
 
+    @property
+    def is_detached(self) -> bool:
+        """Whether it has left the worker's process group, as a server does that other processes may be using."""
+        with suppress(OSError):  # It has just exited.
+            return unix.os.getpgid(self.pid) != unix.os.getpgid(0)
+        return False
+
 
 class Programs:
     """The programs of an attempt that began at the monotonic time *since*. *on_end* is called before any is ended."""
