@@ -5,7 +5,7 @@ from datetime import UTC, datetime, timedelta
 from zoneinfo import ZoneInfo
 
 import pytest
-from django.core.management import CommandError
+from django.core.management import CommandError, call_command
 from django.utils import timezone
 
 from django_pgqueue.core.times import parse_when
@@ -179,6 +179,15 @@ def test_enqueue_is_silent_about_a_time_that_is_clear(pgqueue, text):
     pgqueue("enqueue", add.module_path, "--args", "[1, 2]", "--run-after", text)
 
     assert pgqueue.errors == ""
+
+
+@pytest.mark.parametrize("text", ["-5", "-0.5", "-1e3"])
+def test_enqueue_accepts_a_computed_delay_that_has_just_passed(capsys, text):
+    call_command("pgqueue", "enqueue", add.module_path, call_args=[1, 2], run_after=text)
+
+    assert capsys.readouterr() == (f"Job {Job.objects.get().pk}.\n", "")
+    run_jobs()
+    assert Job.objects.get().return_value == 3
 
 
 ZONE_WARNING = "A time without an offset was read in the time zone of the old value, as "

@@ -1,6 +1,8 @@
 """``pgqueue enqueue``: enqueue a job, for example from an external cron."""
 
+from contextlib import suppress
 from datetime import datetime
+from math import inf
 from typing import Any
 
 from django.core.exceptions import ImproperlyConfigured
@@ -123,7 +125,11 @@ def _warn_about_times(command: Invocation, task: Task, result_id: str) -> None:
 
 
 def _may_mean_a_time(value: object) -> bool:
-    return isinstance(value, str) and (is_time_of_day(value) or is_bare_number(value)) and parse_duration(value) > 0
+    """This must not raise, because the job has been stored. ``call_command()`` passes its values unchecked."""
+    if isinstance(value, str) and (is_time_of_day(value) or is_bare_number(value)):
+        with suppress(ValueError):
+            return parse_duration(value, maximum=inf) > 0
+    return False
 
 
 def _find(name: str) -> Task:
