@@ -7,6 +7,8 @@ import pytest
 from tests.support.helpers import sql, wait_until
 from tests.support.releases import RELEASES
 
+from .conftest import release_case
+
 pytestmark = pytest.mark.history
 
 WRITE = """
@@ -89,3 +91,39 @@ def test_errors_keep_the_fingerprints_of_the_last_release(site):
     released = fingerprints_with([*RELEASES][-1])
 
     assert fingerprints_with(None) == released and len(released) == 12
+
+
+CACHE_PROBLEMS = """
+import pathlib, pickle
+from django.core.management import call_command
+from django_pgqueue.problems import find_problems
+from django_pgqueue.testing import run_jobs
+from parcels.tasks import weigh
+
+for _ in range(3):
+    weigh.enqueue(0)
+run_jobs()
+weigh.enqueue(1)
+call_command("pgqueue", "pause-task", "lose")
+pathlib.Path("cache").write_bytes(pickle.dumps(find_problems()))
+"""
+READ_PROBLEMS = """
+import pathlib, pickle
+print([(each.kind, each.text, each.remedy) for each in pickle.loads(pathlib.Path("cache").read_bytes())])
+"""
+
+
+@pytest.mark.parametrize("release", [release_case(each) for each in ("0.14.0", "0.15.0", "0.16.0")])
+def test_problems_that_a_release_has_cached_can_be_read(site, release):
+    def shell(code):
+        return site.python("-m", "django", "shell", "-v0", "-c", code)
+
+    site.install(release)
+    site.migrate()
+    shell(CACHE_PROBLEMS)
+    cached = shell(READ_PROBLEMS)
+
+    site.install()
+
+    assert shell(READ_PROBLEMS) == cached
+    assert "failing_task" in cached and "paused_task" in cached
