@@ -6,6 +6,7 @@ from html import unescape
 from urllib.parse import urljoin, urlsplit
 
 import pytest
+from django.shortcuts import get_object_or_404
 from django.utils import timezone
 
 from django_pgqueue.admin import JobAdmin
@@ -87,3 +88,27 @@ def test_other_pages_respect_the_permission_for_one_job(admin, monkeypatch, sett
 
     assert private_texts(*pages) == set()
     assert "OSError" in pages[1]
+
+
+@pytest.mark.parametrize(
+    ("fail", "is_logged"),
+    [
+        (lambda: {}["tenant"], True),
+        (lambda: run_sql("SELECT 1 / 0"), True),
+        (lambda: get_object_or_404(Job, pk=0), False),
+    ],
+    ids=["bug", "query", "refusal"],
+)
+def test_a_permission_hook_that_raises_hides_only_that_job(admin, monkeypatch, caplog, fail, is_logged):
+    make_attempt(make_job("failed", task_path="shop.before"), message="shown before")
+    visible = make_hidden_jobs()
+    make_attempt(make_job("failed", task_path="shop.after"), message="shown after")
+    monkeypatch.setattr(
+        JobAdmin, "has_view_permission", lambda self, request, obj=None: not obj or obj.queue_name != "slow" or fail()
+    )
+
+    pages = [text_of(admin.get(address)) for address in (OVERVIEW, f"{LIST}dead-letters/", page_of(visible))]
+
+    assert private_texts(*pages) == set()
+    assert "shown before" in pages[1] and "shown after" in pages[1]
+    assert ("permission hook raised" in caplog.text) == is_logged

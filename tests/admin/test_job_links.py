@@ -74,6 +74,7 @@ def test_a_user_who_may_only_view_jobs_gets_neither_link_nor_button(viewer):
     [
         ("get_queryset", lambda self, request: self.model.objects.none()),
         ("has_view_permission", lambda self, request, obj=None: obj is None),
+        ("has_view_permission", lambda self, request, obj=None: obj is None or obj.tenant),
     ],
 )
 def test_nothing_links_to_what_a_subclass_hides(admin, monkeypatch, method, override):

@@ -12,6 +12,7 @@ from django.urls import reverse
 from django.utils.html import format_html
 
 from django_pgqueue.admin.locked_tables import unless_locked
+from django_pgqueue.admin.visible_jobs import permitted
 from django_pgqueue.core.queues import worker_name_from_owner
 from django_pgqueue.models import Effect, Job, Worker
 from django_pgqueue.models.effects import holding_effect
@@ -47,10 +48,10 @@ def _worker_urls(request: HttpRequest, site: AdminSite, names: set[str]) -> dict
     if not model_admin.has_view_or_change_permission(request):
         return {}
     workers = model_admin.get_queryset(request).filter(name__in=names)
+    found = unless_locked(workers.db, lambda: list(workers)) or []
     return {
         worker.name: reverse("admin:django_pgqueue_worker_change", args=[worker.pk], current_app=site.name)
-        for worker in unless_locked(workers.db, lambda: list(workers)) or []
-        if model_admin.has_view_or_change_permission(request, worker)
+        for worker in permitted(model_admin.has_view_or_change_permission, request, found)
     }
 
 
@@ -59,7 +60,8 @@ def outcome_url(request: HttpRequest, site: AdminSite, job: Job) -> str | None:
     if not (site.is_registered(Effect) and (effect_id := holding_effect(job))):
         return None
     model_admin = site.get_model_admin(Effect)
-    effect = model_admin.get_queryset(request).filter(pk=effect_id).first()
-    if effect is None or not model_admin.has_change_permission(request, effect):
+    if not permitted(
+        model_admin.has_change_permission, request, model_admin.get_queryset(request).filter(pk=effect_id)
+    ):
         return None
     return reverse("admin:django_pgqueue_effect_change", args=[effect_id], current_app=site.name)
