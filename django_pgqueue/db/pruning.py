@@ -7,8 +7,9 @@ from .base import Connection, fetch
 
 MAX_RELATED_ROWS = 10_000  # attempts and dependencies that one statement deletes or updates with its jobs
 
-# Jobs that expired or that their task cancelled go too, because they need no operator.
-_IS_OLD = """(status = 'done' OR status = 'cancelled' AND cancel_reason IN ('expired', 'task'))
+# Jobs that expired or that their task cancelled go too, because they need no operator. The collation rules out the
+# index of done jobs, which the planner might otherwise scan in full.
+_IS_OLD = """(status COLLATE "C" = 'done' OR status = 'cancelled' AND cancel_reason IN ('expired', 'task'))
        AND finished_at < clock_timestamp() - make_interval(secs => %(older_than)s::float8)
        AND backend <> ALL(%(foreign_backends)s::text[])"""
 
@@ -20,7 +21,7 @@ _HAS_FEW_DEPENDENTS = f"""NOT EXISTS (
 # Any job that isn't done may still run or be requeued, and then needs its dependencies.
 _NOT_NEEDED = "TABLE locked EXCEPT SELECT unnest(pgqueue_jobs_with_dependents(ARRAY(TABLE locked), '{done}'))"
 
-# Done jobs are only in the primary key index, so pruning scans that from the lowest id. The batch ends before the job
+# Only the primary key orders all done jobs, so pruning scans that from the lowest id. The batch ends before the job
 # at which the *related* rows run out. Each row is rechecked under its lock.
 PRUNE_SQL = f"""
 WITH scanned AS MATERIALIZED (

@@ -196,7 +196,7 @@ class Job(models.Model):
             ),
         ]
         indexes = [
-            # Claims read this index, in this order; see `db.claim`. Like all below, it serves one statement and
+            # Claims read this index, in this order; see `db.claim`. Like all but the last, it serves one statement and
             # contains no done jobs, so it stays small however many are kept.
             models.Index(
                 "queue_name",
@@ -258,6 +258,8 @@ class Job(models.Model):
                 name="pgqueue_job_expiring",
                 condition=Q(expires_at__isnull=False, finished_at__isnull=True),
             ),
+            # A task's history; see `db.done_jobs`. It is large, so statements by ID hide the status from the planner.
+            models.Index(fields=["task_path", "id"], name="pgqueue_job_done", condition=Q(status=Status.DONE)),
         ]
 
     def __str__(self) -> str:

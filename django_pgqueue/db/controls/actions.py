@@ -312,7 +312,7 @@ WITH locked AS MATERIALIZED (
     SELECT *
       FROM django_pgqueue_job
      WHERE id = ANY(%(ids)s::bigint[])
-       AND status = 'done'
+       AND status COLLATE "C" = 'done'
      ORDER BY id
        FOR NO KEY UPDATE SKIP LOCKED
 ), copied AS (
@@ -378,7 +378,7 @@ SELECT count(*) FILTER (WHERE NOT key_is_held),
     SELECT {_KEY_IS_HELD_SQL} AS key_is_held
       FROM django_pgqueue_job AS job
      WHERE id = ANY(%(ids)s::bigint[])
-       AND status = ANY(%(statuses)s::text[])
+       AND status COLLATE "C" = ANY(%(statuses)s::text[])
   ) AS unchanged
 """
 
