@@ -309,6 +309,9 @@ BUSY = ngettext_lazy(
 TOO_MANY_MATCHES = _(
     "Nothing was changed, because the search matches more than %(limit)s jobs. Narrow it with a filter."
 )
+TOO_MANY_TO_SEARCH = _(
+    "Nothing was changed, because searching all jobs takes too long. Select the jobs, or filter by their task."
+)
 REFERENCED = _("The jobs could not be discarded because another table references them.")
 REST_REFERENCED = _("The remaining jobs were not discarded because another table references some of them.")
 KEY_HELD_ONE = _(

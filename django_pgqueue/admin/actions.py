@@ -10,7 +10,7 @@ Permissions are checked both when an action is offered and when it is submitted.
 `JobQuerySet`; the messages are in `action_labels`, and the forms in `action_forms`.
 """
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, NamedTuple, TypeVar, cast
 
@@ -21,7 +21,7 @@ from django.contrib.admin.templatetags.admin_urls import add_preserved_filters
 from django.contrib.admin.utils import unquote
 from django.contrib.auth import get_permission_codename
 from django.core.exceptions import PermissionDenied
-from django.db import IntegrityError, connections, models, transaction
+from django.db import IntegrityError, models, transaction
 from django.db.models.functions import Now
 from django.http import HttpRequest, HttpResponse, HttpResponseNotAllowed, HttpResponseRedirect
 from django.template.response import TemplateResponse
@@ -38,6 +38,7 @@ from django_pgqueue.core.states import Status
 from django_pgqueue.exceptions import JobBusy, JobKeyHeld
 from django_pgqueue.models import Job
 from django_pgqueue.models.calls import call_of, describe_doubt, describe_edited_time
+from django_pgqueue.models.conditions import depends_only_on_own_row
 from django_pgqueue.models.dependencies import failed_dependencies_of
 from django_pgqueue.models.effects import holding_effect
 from django_pgqueue.models.pauses import missed_jobs_warning
@@ -49,7 +50,6 @@ from django_pgqueue.models.querysets import (
     reschedule_and_count,
     times_to_keep,
 )
-from django_pgqueue.models.selections import depends_only_on_own_row, exists_already
 from django_pgqueue.models.slices import has_id
 
 from .action_forms import ActionForm, EditForm, MoveForm, RequeueForm, RescheduleForm
@@ -82,7 +82,8 @@ from .action_labels import (
     ActionLabels,
 )
 from .action_names import list_actions
-from .changelist import JobChangeList, count_in
+from .changelist import JobChangeList, count_in, is_capped_count
+from .filters import OLDER_VAR
 from .history import log_many, operator_name
 from .period_field import unit_warnings
 from .readonly import ReadOnlyAdmin
@@ -333,7 +334,7 @@ class JobActionsAdmin(ReadOnlyAdmin):
             return self._confirmation(request, queryset, action, form, back_url)
         options = form.options() if is_confirmed else {}
         try:
-            change = partial(self._change_many, request, self._parts(request, queryset, action), action)
+            change = partial(self._change_many, request, queryset, action)
             if action is RESCHEDULE:
                 self._report_new_time(request, reschedule_and_count(queryset, options["when"], change))
             elif change(**options) and is_confirmed:
@@ -350,7 +351,7 @@ class JobActionsAdmin(ReadOnlyAdmin):
         filters = [status] if (status := request.GET.get("status")) else []
         names: Iterable[str] | None = request.GET.getlist("task") or None
         if not selects_across(request):  # A job that is being postponed may no longer match the list's filters.
-            names = self.get_queryset(request).filter(pk__in=_selected(request)).values_list("task_path", flat=True)
+            names = self.get_queryset(request).filter(pk__in=selected_ids(request)).values_list("task_path", flat=True)
         if text := missed_jobs_warning(self.database, action.from_statuses, filters, names):
             self.message_user(request, text, messages.WARNING)
 
@@ -433,38 +434,23 @@ class JobActionsAdmin(ReadOnlyAdmin):
         queues = [backend.queues for backend in backends_in(self.database)]
         return MoveForm(data, set().union(*queues) if queues and all(queues) else None)
 
-    def _parts(
-        self, request: HttpRequest, queryset: models.QuerySet, action: ActionLabels
-    ) -> Sequence[models.QuerySet]:
-        """Return the jobs to change, oldest slice first. Millions that match may be in other statuses."""
-        if not selects_across(request) or not depends_only_on_own_row(queryset):  # A subclass may add any filter.
-            return [queryset]
-        applicable = queryset.filter(status__in=action.from_statuses)
-        # These look at all jobs together: to choose among equal keys, to apply a limit or a time, or to spare copies.
-        if action in (REQUEUE, RESCHEDULE, RUN_AGAIN):
-            return [applicable]
-        applicable = applicable.filter(exists_already(queryset))
-        return list(self._changelist(request).parts(applicable))[::-1]
-
     def _change_many(
-        self, request: HttpRequest, parts: Sequence[models.QuerySet], action: ActionLabels, **options: Any
+        self, request: HttpRequest, jobs: models.QuerySet, action: ActionLabels, **options: Any
     ) -> Changed | None:
         options = {**options, "each_batch": partial(self._log_many, request, action), "by": operator_name(request)}
-        outcomes: list[Changed] = []
+        if selects_across(request) and depends_only_on_own_row(jobs):  # A subclass may add any filter.
+            jobs = jobs.filter(status__in=action.from_statuses)  # Millions that match may be in other statuses.
         try:
-            for part in parts:
-                outcomes.append(getattr(part, action.name)(**options))
+            outcome = getattr(jobs, action.name)(**options)
         except Exception as error:
-            is_committed = not connections[self.database].in_atomic_block
-            if count := is_committed and sum(each.changed for each in outcomes) + changed_before(error):
+            if count := changed_before(error):
                 self.message_user(request, action.done % {"count": count}, messages.WARNING)
             if not isinstance(error, IntegrityError):
                 raise
             self.message_user(request, REST_REFERENCED if count else REFERENCED, messages.ERROR)
             return None
-        total = Changed(*map(sum, zip(*outcomes, strict=True)))
-        self._report(request, action, total)
-        return total
+        self._report(request, action, outcome)
+        return outcome
 
     def _change_one(
         self, request: HttpRequest, job: Job, action: ActionLabels, form: ActionForm | None = None, **options: Any
@@ -526,7 +512,7 @@ class JobActionsAdmin(ReadOnlyAdmin):
         # Which jobs a move or a new time changes depends on the form.
         jobs = Job.objects.using(self.database).filter(has_id(ids)).dry_run()
         outcome = Changed(len(ids), 0, 0) if action in HAVE_FORMS else getattr(jobs, action.name)()
-        is_capped = isinstance(matching, AtLeast) and len(ids) >= matching
+        is_capped = is_capped_count(len(ids))
         may_have_more_cancelled = is_capped and request.GET.get("status") != Status.FAILED
         if action is REQUEUE and (may_have_more_cancelled or times_to_keep(jobs)):
             form.offer_keep_time(str(KEEP_TIME))
@@ -535,12 +521,13 @@ class JobActionsAdmin(ReadOnlyAdmin):
             "action": action,
             "form": form,
             "select_across": selects_across(request),
-            "selected": _selected(request)[:1] if selects_across(request) else _selected(request),
+            "selected": selected_ids(request)[:1] if selects_across(request) else selected_ids(request),
             "matching": matching,
             "changing": AtLeast(outcome.changed) if is_capped else outcome.changed,
             "can_change": is_capped or bool(outcome),
             "key_held": outcome.key_held,
             "conditions": changelist.conditions() if changelist else [],
+            "exceeds_list": selects_across(request) and OLDER_VAR in request.GET,
             "list_url": back_url,
         }
         return TemplateResponse(request, "admin/django_pgqueue/job/confirm.html", context)
@@ -582,7 +569,7 @@ def _remove_action_choices(context: dict[str, Any]) -> None:
 
 
 def _needs_confirmation(request: HttpRequest, jobs: models.QuerySet, action: ActionLabels) -> bool:
-    if action in HAVE_FORMS or selects_across(request) or len(_selected(request)) > CONFIRMATION_THRESHOLD:
+    if action in HAVE_FORMS or selects_across(request) or len(selected_ids(request)) > CONFIRMATION_THRESHOLD:
         return True
     return action is REQUEUE and bool(times_to_keep(jobs))
 
@@ -596,5 +583,5 @@ def selects_across(request: HttpRequest) -> bool:
     return forms.BooleanField(required=False).clean(request.POST.get("select_across"))
 
 
-def _selected(request: HttpRequest) -> list[str]:
+def selected_ids(request: HttpRequest) -> list[str]:
     return request.POST.getlist(ACTION_CHECKBOX_NAME)

@@ -23,6 +23,7 @@ from django.db import connections, models
 from django.db.models.expressions import Combinable
 from django.db.models.functions import Now
 from django.http import HttpRequest
+from django.utils import timezone
 from django.utils.formats import number_format
 from django.utils.html import format_html_join
 from django.utils.translation import gettext
@@ -34,17 +35,21 @@ from django_pgqueue.db.base import Connection, fetch
 from django_pgqueue.functions import ClockTimestamp
 from django_pgqueue.models import slices
 from django_pgqueue.models.calls import CALL_COLUMNS, PREVIEW_BYTES, with_json_text
-from django_pgqueue.models.search import GROUP_PREFIX, Search
+from django_pgqueue.models.candidates import not_done
+from django_pgqueue.models.conditions import by_ids, has_selective_index, listed_ids, possible_statuses
+from django_pgqueue.models.scans import EVERYWHERE, NEWEST, Reach, SearchResult, scan
+from django_pgqueue.models.search import GROUP_PREFIX, Search, is_id
 from django_pgqueue.models.statuses import ORDERINGS, STATES, IndexRange, index_ranges, index_scans, stored_statuses
 
-from .filters import DATE_PARAMETERS, MenuFilter, StatusFilter, TimeFilter
-from .rendering.display import duration_in_words
+from .filters import DATE_PARAMETERS, LAST_ID, OLDER_VAR, MenuFilter, StatusFilter, TimeFilter
+from .rendering.display import datetime_html, duration_in_words
 
 COUNTED_ROWS = 10_000
 NEWEST_ROWS = 10_000
 PINNED_ROWS = 15  # per status, leaving room for the newest jobs on the first page
 INDEXED_FILTERS = {"error", "fingerprint", "dependencies_of", "depends_on"}
 EVERYWHERE_VAR = "everywhere"  # query parameter: search all jobs, not only the newest
+SEARCH_SECONDS = 5.0  # with OLDER_VAR
 SORTED_TABLE = "pgqueue_sorted_table"  # the request's attribute for the paginator's of that name
 
 
@@ -93,8 +98,7 @@ class Access(Enum):
 
     INDEX_RANGE = auto()  # a contiguous range of an index
     FILTERED_INDEX = auto()  # an index narrows the search to few rows
-    NEWEST = auto()  # a scan of the newest slice of the table
-    EVERYWHERE = auto()  # a scan of the whole table, slice by slice
+    SCAN = auto()  # a search from the newest job backward, as far as `reach_of` the request
 
 
 def count_in(parts: Iterable[models.QuerySet], statuses: Collection[str]) -> tuple[int, list[int]]:
@@ -109,6 +113,10 @@ def count_in(parts: Iterable[models.QuerySet], statuses: Collection[str]) -> tup
         if len(ids) == COUNTED_ROWS:
             break
     return capped(total, COUNTED_ROWS), ids
+
+
+def is_capped_count(count: int) -> bool:
+    return count >= COUNTED_ROWS
 
 
 def status_counts(connection: Connection) -> dict[str, int]:
@@ -142,6 +150,7 @@ def access_for(jobs: models.QuerySet, query: Mapping[str, Any]) -> Access:
         "status",
         ALL_VAR,
         EVERYWHERE_VAR,
+        OLDER_VAR,
         ORDER_VAR,
         PAGE_VAR,
     }
@@ -159,7 +168,17 @@ def access_for(jobs: models.QuerySet, query: Mapping[str, Any]) -> Access:
         ranges = [each for stored in stored_statuses(status) for each in index_ranges(stored, jobs.db)]
         if _count(_split(jobs, ranges), threshold + 1) <= threshold:
             return Access.FILTERED_INDEX
-    return Access.EVERYWHERE if EVERYWHERE_VAR in query else Access.NEWEST
+    return Access.SCAN
+
+
+def reach_of(request: HttpRequest) -> Reach:
+    """Return how far the list of *request* searches. Django also builds one for an action, but doesn't show it."""
+    if "action" not in request.POST:
+        if EVERYWHERE_VAR in request.GET:
+            return EVERYWHERE
+        if (start := request.GET.get(OLDER_VAR)) is not None:
+            return Reach(True, int(start) if is_id(start) and int(start) < slices.MAX_ID else None, SEARCH_SECONDS)
+    return Reach(last_id=getattr(request, LAST_ID, None))
 
 
 class CappedPaginator(Paginator):
@@ -173,8 +192,8 @@ class CappedPaginator(Paginator):
     pinned_ids: Sequence[int] = ()
     access = Access.FILTERED_INDEX
     ranges: Sequence[IndexRange] = ()  # if the rows are in several indexes
-    last_id: int | None = None  # a scan of one slice ends here instead of at the newest job
-    has_partial_matches = False  # a text search, which finds its matches in advance, left out older jobs
+    reach = NEWEST
+    matches: SearchResult | None = None  # of a text search, which finds them in advance
     sorted_table: models.QuerySet | None = None  # all rows, in the order that the user has chosen
 
     @cached_property
@@ -193,16 +212,9 @@ class CappedPaginator(Paginator):
         if self.sorted_table is None:
             ids = self._ids(end)[first:]
         else:
-            ids = slices.first_ids(self.sorted_table.filter(slices.has_id(self._ids(self.limit))), end)[first:]
+            ids = slices.first_ids(by_ids(self.sorted_table, self._ids(self.limit)), end)[first:]
         positions = {pk: position for position, pk in enumerate(ids)}
-        return sorted(self._rows.filter(pk__in=ids), key=lambda row: positions[row.pk])
-
-    def all_ids(self) -> list[int] | None:
-        """Return the IDs of all matching rows, or ``None`` if there may be more than the list shows."""
-        if self.access in (Access.NEWEST, Access.EVERYWHERE):
-            return None if self.is_capped else self._found.ids
-        ids = self._first_ids(self.limit + 1)
-        return ids if len(ids) <= self.limit else None
+        return sorted(by_ids(self._rows, ids), key=lambda row: positions[row.pk])
 
     def _ids(self, end: int) -> list[int]:
         end = min(end, self.limit)
@@ -210,6 +222,8 @@ class CappedPaginator(Paginator):
         return list(dict.fromkeys([*self.pinned_ids, *found]))[:end]
 
     def _first_ids(self, limit: int) -> list[int]:
+        if self.matches is not None:
+            return slices.first_ids(by_ids(self._rows, self.matches.ids), limit)
         ids: list[int] = []
         for rows in _split(self._rows, self.ranges):
             if len(ids) < limit:
@@ -217,17 +231,22 @@ class CappedPaginator(Paginator):
         return ids
 
     @cached_property
-    def _found(self) -> slices.SearchResult:
-        if self.access is Access.FILTERED_INDEX:
-            return slices.SearchResult(self._first_ids(self.limit))
-        return slices.search(self._rows, self.limit, everywhere=self.access is Access.EVERYWHERE, last_id=self.last_id)
+    def _found(self) -> SearchResult:
+        if self.access is Access.FILTERED_INDEX or self._rows.query.is_empty():  # A filter may be invalid.
+            return SearchResult(self._first_ids(self.limit))
+        return scan(self._rows, self.limit, self.reach)
+
+    @property
+    def searched(self) -> SearchResult:
+        """The result of the list's scan or text search, which tells how far that got."""
+        if self._rows.query.is_empty():
+            return SearchResult([])
+        return self.matches or (self._found if self.access is Access.SCAN else SearchResult([]))
 
     @property
     def is_partial(self) -> bool:
-        """Whether older jobs that were not searched may also match."""
-        if self._rows.query.is_empty():  # A filter is invalid.
-            return False
-        return self.has_partial_matches or (self.access is Access.NEWEST and self._found.is_partial)
+        """Whether jobs that were not searched may also match."""
+        return self.searched.is_partial
 
     @property
     def _rows(self) -> models.QuerySet:
@@ -252,14 +271,23 @@ class JobChangeList(ChangeList):
     """Loads only small arguments and no results, and leaves an ordering in the URL to the paginator."""
 
     preserved_filters: str
+    _older: Any = None
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
+        # Another filter or search starts again at the newest job. get_query_string() adds this to the other links.
+        self._older = self.params.pop(OLDER_VAR, None)
+        self.filter_params.pop(OLDER_VAR, None)
         # Django reverses and then re-resolves a URL for each link to add the preserved filters, which is a third of the
         # cost of a row. url_for_result() appends them instead.
         self._filters_query, self.preserved_filters = self.preserved_filters, ""
         # The sidebar is needed only for the filters of a subclass.
         self.has_filters = any(not isinstance(spec, MenuFilter) for spec in self.filter_specs)
+
+    def get_query_string(self, new_params: Any = None, remove: Any = None) -> str:
+        is_same_search = not remove and set(new_params or ()) <= {ALL_VAR, ORDER_VAR, PAGE_VAR}
+        older = {OLDER_VAR: self._older if is_same_search else None}
+        return super().get_query_string(older | dict(new_params or {}), remove)
 
     def url_for_result(self, result: models.Model) -> str:
         before, _, after = self._url_template.rpartition("/0/")
@@ -300,17 +328,33 @@ class JobChangeList(ChangeList):
         return format_count(self._paginator.limit) if is_partial else ""
 
     def get_filters_params(self, params: Any = None) -> dict[str, Any]:
-        return {name: value for name, value in super().get_filters_params(params).items() if name != EVERYWHERE_VAR}
+        found = super().get_filters_params(params)
+        return {name: value for name, value in found.items() if name not in (EVERYWHERE_VAR, OLDER_VAR)}
 
     def partial_search(self) -> dict[str, Any] | None:
-        """Return the number of jobs *searched* and the *url* of a full search, or ``None`` if all were searched."""
+        """Describe which jobs were searched, with the *url* that searches on, or return ``None`` if all were."""
         if not self._paginator.is_partial:
             return None
+        reach, next_id = self._paginator.reach, self._paginator.searched.next_id
+        if not reach.everywhere:
+            return {
+                "searched": format_count(slices.SLICE_ROWS),
+                "url": self.get_query_string({OLDER_VAR: "all"}),
+                "has_last_date": reach.last_id is not None,
+            }
         return {
-            "searched": format_count(slices.SLICE_ROWS),
-            "url": self.get_query_string({EVERYWHERE_VAR: "1"}),
-            "has_last_date": self._paginator.last_id is not None,
+            "is_timed": True,
+            "started_at": self._creation_time(reach.last_id),
+            "stopped_at": self._creation_time(next_id),
+            "url": "" if next_id is None else self.get_query_string({OLDER_VAR: next_id}),
         }
+
+    def _creation_time(self, job_id: int | None) -> str:
+        """Return when the job with this ID was created or, if it has been deleted, the next one."""
+        if job_id is None:
+            return ""
+        later = slices.whole_table(self.root_queryset).filter(pk__gte=job_id).order_by("pk")
+        return datetime_html(later.values_list("created_at", flat=True).first() or timezone.now())
 
     def retention(self) -> str:
         """Return how long done jobs are kept if that may be why a search or filter found nothing, otherwise ""."""
@@ -337,22 +381,22 @@ class JobChangeList(ChangeList):
         if self.paginator.is_capped and number_format(self.result_count).isdigit():
             self.result_count = AtLeast(self.result_count)
 
-    def parts(self, jobs: models.QuerySet) -> Iterator[models.QuerySet]:
-        """Split the filtered *jobs* into querysets that are each quick to read, newest first."""
-        with self._planner_settings():
-            ids = self._paginator.all_ids()
-        if ids is None:
-            yield from (jobs.filter(piece.ids) for piece in slices.slices(jobs))
-        else:
-            yield jobs.filter(pk__in=ids)
-
     def count(self, jobs: models.QuerySet, statuses: Collection[str]) -> tuple[int, list[int]]:
-        """Apply `count_in` to the filtered *jobs*."""
-        if self._paginator.access is not Access.INDEX_RANGE:
-            return count_in((part.order_by() for part in self.parts(jobs)), statuses)
-        wanted = set(statuses) & set(stored_statuses(self.params["status"]))
-        with self._planner_settings():
-            return count_in(_split(jobs, self._paginator.ranges), wanted)
+        """Like `count_in` for the filtered *jobs*, but the number is `AtLeast` if it would mean reading the table."""
+        if self._paginator.access is Access.INDEX_RANGE:
+            wanted = set(statuses) & set(stored_statuses(self.params["status"]))
+            with self._planner_settings():
+                return count_in(_split(jobs, self._paginator.ranges), wanted)
+        if self._paginator.access is Access.FILTERED_INDEX and has_selective_index(jobs) and listed_ids(jobs) is None:
+            return count_in([jobs.order_by()], statuses)
+        ids = scan(jobs.filter(status__in=statuses), COUNTED_ROWS, EVERYWHERE).ids
+        others = scan(not_done(jobs), COUNTED_ROWS, EVERYWHERE).ids
+        done = SearchResult([])
+        if Status.DONE in possible_statuses(jobs) - set(statuses):
+            counts_all = EVERYWHERE_VAR in self.params or listed_ids(jobs) is not None
+            done = scan(jobs.filter(status=Status.DONE), COUNTED_ROWS, EVERYWHERE if counts_all else NEWEST)
+        total = min(len({*ids, *others, *done.ids}), COUNTED_ROWS)
+        return AtLeast(total) if done.is_partial else capped(total, COUNTED_ROWS), ids
 
     def tabs(self) -> Iterator[Tab]:
         """Yield the "All" tab and one tab per status. Counts are shown only if no other filter is active."""

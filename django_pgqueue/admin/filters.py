@@ -39,6 +39,7 @@ from django_pgqueue.models.task_paths import task_paths
 from .job_pages import dead_letters
 
 DATE_PARAMETERS = {"from": pgettext_lazy("date range", "From"), "to": pgettext_lazy("date range", "To")}
+OLDER_VAR = "older"  # query parameter: search for a limited time, going back from this ID or else from the newest job
 MAX_STORED_TASKS = 1_000
 LAST_ID = "_pgqueue_last_id"  # an attribute of the request: where a search of past dates begins
 OUT_OF_ORDER_ROWS = 1_000  # margin for concurrent inserts, whose IDs may be out of order
@@ -279,7 +280,7 @@ class TimeFilter(MenuFilter):
 
     def other_parameters(self) -> list[tuple[str, str]]:
         """Return the query parameters that the form for the dates passes on."""
-        replaced = {*self.expected_parameters(), PAGE_VAR}
+        replaced = {*self.expected_parameters(), OLDER_VAR, PAGE_VAR}
         return [(name, value) for name, values in self.request.GET.lists() if name not in replaced for value in values]
 
     def queryset(self, request: HttpRequest, queryset: models.QuerySet) -> models.QuerySet | None:

@@ -26,22 +26,46 @@ from django_pgqueue.core.states import LIVE, WAITING, Status
 from django_pgqueue.exceptions import NoStack
 from django_pgqueue.models import Job
 from django_pgqueue.models.calls import PREVIEW_BYTES, call_of
-from django_pgqueue.models.search import GROUP_PREFIX, Search
-from django_pgqueue.models.slices import SearchResult, has_id
+from django_pgqueue.models.scans import EVERYWHERE, SearchResult
+from django_pgqueue.models.search import GROUP_PREFIX, Search, is_id
+from django_pgqueue.models.slices import has_id
 from django_pgqueue.models.statuses import stored_statuses
 
 from . import filters, paused_queues
-from .action_labels import ACTIONS, CANCEL, DISCARD, HOLD, MOVE, REQUEUE, RESCHEDULE, RUN_NOW, TOO_MANY_MATCHES, UNHOLD
+from .action_labels import (
+    ACTIONS,
+    CANCEL,
+    DISCARD,
+    HOLD,
+    MOVE,
+    REQUEUE,
+    RESCHEDULE,
+    RUN_NOW,
+    TOO_MANY_MATCHES,
+    TOO_MANY_TO_SEARCH,
+    UNHOLD,
+)
 from .action_names import for_failed_jobs
-from .actions import JobActionsAdmin, selects_across
-from .changelist import EVERYWHERE_VAR, SORTED_TABLE, Access, CappedPaginator, JobChangeList, access_for, pinned_job_ids
+from .actions import JobActionsAdmin, selected_ids, selects_across
+from .changelist import (
+    EVERYWHERE_VAR,
+    SORTED_TABLE,
+    Access,
+    CappedPaginator,
+    JobChangeList,
+    access_for,
+    pinned_job_ids,
+    reach_of,
+)
+from .filters import OLDER_VAR
 from .job_columns import JobColumnsAdmin
 from .job_pages import dead_letters, groups, overrides, paused_tasks, task_stats
 from .rendering import job_detail, job_links, job_summary, tracebacks
 from .rendering.display import status_html
 from .visible_jobs import visible_calls
 
-MAX_CHANGED_MATCHES = 100_000  # of a text search, whose IDs are sent with each batch
+MAX_CHANGED_MATCHES = 100_000  # of a text search, whose IDs are kept in memory
+ACTION_SEARCH_SECONDS = 15.0  # for an action on all matches of a search with a time limit
 MATCHES = "pgqueue_matches"  # the request's attribute for the result of its text search
 
 
@@ -130,11 +154,11 @@ class JobAdmin(JobActionsAdmin, JobColumnsAdmin):
             return Paginator(queryset, *args, **kwargs)
         paginator: Any = super().get_paginator(request, queryset, *args, **kwargs)
         paginator.sorted_table = getattr(request, SORTED_TABLE, None)
-        paginator.last_id = getattr(request, filters.LAST_ID, None)
-        if not set(request.GET) - {ORDER_VAR, PAGE_VAR, EVERYWHERE_VAR}:
+        paginator.reach = reach_of(request)
+        if not set(request.GET) - {ORDER_VAR, PAGE_VAR, EVERYWHERE_VAR, OLDER_VAR}:
             paginator.pinned_ids = pinned_job_ids(queryset)
         if matches := getattr(request, MATCHES, None):
-            paginator.has_partial_matches = matches.is_partial
+            paginator.matches = matches
         elif not request.GET.get(SEARCH_VAR, "").strip().startswith(GROUP_PREFIX):
             paginator.access = access_for(self.get_queryset(request), request.GET)
             if Status.BLOCKED in stored_statuses(request.GET.get("status")):
@@ -146,25 +170,31 @@ class JobAdmin(JobActionsAdmin, JobColumnsAdmin):
     ) -> tuple[models.QuerySet, bool]:
         search = Search(search_term)
         if (exact := search.exact(queryset)) is not None:
-            return exact, False
+            return exact if EVERYWHERE_VAR in request.GET else search.with_indexed_history(exact), False
         if not hasattr(request, MATCHES):  # Django builds the list again for an action
             setattr(request, MATCHES, self._find_matches(request, search, queryset))
         return queryset.filter(has_id(getattr(request, MATCHES).ids)), False
 
     def _find_matches(self, request: HttpRequest, search: Search, jobs: models.QuerySet) -> SearchResult:
         access = access_for(self.get_queryset(request), {**request.GET.dict(), SEARCH_VAR: search.text})
-        limit, everywhere = self.paginator.limit, access is Access.EVERYWHERE
+        limit, reach = self.paginator.limit, reach_of(request)
         if selects_across(request):
-            limit, everywhere = MAX_CHANGED_MATCHES + 1, True
+            limit = MAX_CHANGED_MATCHES + 1
+            reach = EVERYWHERE._replace(seconds=ACTION_SEARCH_SECONDS) if OLDER_VAR in request.GET else EVERYWHERE
             if action := ACTIONS.get(request.POST.get("action", "")):
                 jobs = jobs.filter(status__in=action.from_statuses)
+        elif "action" in request.POST:  # A second search might not get as far as the jobs that the user has selected.
+            jobs, reach = jobs.filter(pk__in=list(filter(is_id, selected_ids(request)))), EVERYWHERE
         if access is Access.FILTERED_INDEX:
             return SearchResult(search.ids_in(jobs, limit))
-        return search.first_ids(jobs, limit, everywhere=everywhere, last_id=getattr(request, filters.LAST_ID, None))
+        return search.first_ids(jobs, limit, reach)
 
     def response_action(self, request: HttpRequest, queryset: models.QuerySet, *args: Any, **kwargs: Any) -> Any:
         if (matches := getattr(request, MATCHES, None)) and len(matches.ids) > MAX_CHANGED_MATCHES:
             self.message_user(request, TOO_MANY_MATCHES % {"limit": format_count(MAX_CHANGED_MATCHES)}, messages.ERROR)
+            return None
+        if matches and matches.is_partial and selects_across(request):
+            self.message_user(request, TOO_MANY_TO_SEARCH, messages.ERROR)
             return None
         return super().response_action(request, queryset, *args, **kwargs)
 

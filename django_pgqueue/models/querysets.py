@@ -32,8 +32,9 @@ from django_pgqueue.db.batches import bounded_waits
 from django_pgqueue.db.controls import actions, edits
 from django_pgqueue.db.controls.rescheduling import Rescheduler
 
+from .candidates import through_indexes
 from .databases import M, QueueQuerySet, jobs_database
-from .selections import Batch, Selection
+from .selections import Batch, Selection, oldest_id
 from .slices import whole_table
 from .task_paths import resolve_task_name, task_paths
 
@@ -319,7 +320,7 @@ class JobQuerySet(QueueQuerySet[M]):
         backends = backends_in(self._write_alias)
         lacking = [backend for backend in backends if backend.queues and name not in backend.queues]
         for backend in lacking:
-            if lacking == backends or selection.applicable.filter(backend=backend.alias).exists():
+            if lacking == backends or oldest_id(selection.applicable.filter(backend=backend.alias)) is not None:
                 raise ValueError(
                     f"The queue {name!r} is not in TASKS[{backend.alias!r}]['QUEUES']. "
                     f"Use one of: {', '.join(sorted(map(str, backend.queues)))}."
@@ -350,7 +351,8 @@ class JobQuerySet(QueueQuerySet[M]):
         # Counted, because with a LIMIT the planner may scan the table for the first match.
         holders = Subquery(live.values(pgqueue_count=models.Func("pk", function="count")))
         columns = ("pk", "status", "priority", "lane_place", "lane_waits", "task_path", "job_key", "pgqueue_holders")
-        rows = set(jobs.annotate(pgqueue_holders=holders).values_list(*columns, named=True))
+        with through_indexes(jobs) as indexed:
+            rows = set(indexed.annotate(pgqueue_holders=holders).values_list(*columns, named=True))
         by_key: dict[Any, Any] = {}
         for row in sorted(rows, key=lambda row: (-row.priority, row.lane_place or row.pk)):
             if not row.pgqueue_holders and row.pk not in superseded:
@@ -363,8 +365,9 @@ class JobQuerySet(QueueQuerySet[M]):
 
     def _superseded(self, jobs: models.QuerySet) -> set[int]:
         """Return the ids of the *jobs* whose call is replaced by a later one of them."""
-        keyed = jobs.filter(job_key__isnull=False)
-        return self._left_out(keyed.values_list("pk", "task_path", "job_key", "if_exists"))
+        with through_indexes(jobs.filter(job_key__isnull=False)) as keyed:
+            rows = list(keyed.values_list("pk", "task_path", "job_key", "if_exists"))
+        return self._left_out(rows)
 
     def _left_out(self, keyed: Iterable[tuple[int, str, str, str | None]]) -> set[int]:
         if not self._is_dry_run:
@@ -391,13 +394,13 @@ class JobQuerySet(QueueQuerySet[M]):
         superseded: Collection[int] = (),
     ) -> Changed:
         selection = selection or self._select(action.from_statuses)
-        total = Changed(0, 0, skipped=selection.omitted)
+        total = Changed(0, 0, 0)
         with self._counting_on_error(lambda: total.changed):
             for batch in selection.batches(only_applicable=False):
                 kept = {job_id: status for job_id, status in batch.items() if job_id not in superseded}
                 left_out = Changed(0, 0, 0, key_held=len(batch) - len(kept))
                 total = _add(total, left_out, self._apply(action, selection, kept, each_batch, by))
-        return total
+        return _add(total, Changed(0, 0, skipped=selection.omitted))
 
     @contextmanager
     def _counting_on_error(self, changed: Callable[[], int]) -> Iterator[None]:
@@ -426,7 +429,7 @@ class JobQuerySet(QueueQuerySet[M]):
         return jobs.dry_run() if self._is_dry_run else jobs
 
     def _select(self, statuses: Collection[str], **conditions: Any) -> Selection:
-        return Selection(self.using(self._write_alias), BATCH_ROWS, status__in=statuses, **conditions)
+        return Selection(self.using(self._write_alias), BATCH_ROWS, statuses, **conditions)
 
     @property
     def _write_alias(self) -> str:
@@ -474,8 +477,8 @@ def reschedule_and_count(
 
 def times_to_keep(jobs: models.QuerySet) -> dict[int, datetime]:
     """Return the due times that a requeue of *jobs* keeps only with *keep_time*, by job id."""
-    due_later = jobs.filter(status=Status.CANCELLED, available_at__gt=Now()).order_by()
-    times = dict(due_later.values_list("pk", "available_at"))
+    with through_indexes(jobs.filter(status=Status.CANCELLED, available_at__gt=Now())) as due_later:
+        times = dict(due_later.values_list("pk", "available_at"))
     return {job_id: times[job_id] for job_id in actions.scheduled(connections[jobs.db], list(times))}
 
 

@@ -2,7 +2,7 @@
 Find jobs by what an operator knows about them: an argument, a key, the task's name or the text of an error.
 
 The database picks the rows whose text contains every word. Each of those is then compared as a masked `Call`, so a
-search finds only what the job's page shows, and cannot confirm a secret. No index supports this; see `slices`.
+search finds only what the job's page shows, and cannot confirm a secret. No index supports this; see `scans`.
 """
 
 import re
@@ -23,9 +23,13 @@ from django_pgqueue.core.masking import MASK, leaves
 from django_pgqueue.core.states import Status
 from django_pgqueue.functions import OwnRowSubquery
 
+from . import slices
 from .calls import CALL_COLUMNS, PREVIEW_BYTES, UNREADABLE, Call, call_of, with_json_text
+from .candidates import newest_done_jobs
+from .conditions import WithAttempt, by_ids, tasks_if_done
 from .jobs import JobAttempt
-from .slices import SearchResult, has_id, slices, slices_to_search, whole_table
+from .scans import NEWEST, Reach, SearchResult, scan
+from .slices import whole_table
 from .task_paths import task_paths
 
 ID_PREFIX = "#"
@@ -69,6 +73,11 @@ class Search:
         """Whether an index finds the matches, however old they are."""
         return self.text.startswith(GROUP_PREFIX) or (self.text.startswith(ID_PREFIX) and is_id(self.text[1:]))
 
+    @property
+    def _is_task_name(self) -> bool:
+        known = task_paths()
+        return not known.isdisjoint(self._paths) or self.text in map(registry.name_of, known)
+
     def exact(self, jobs: models.QuerySet) -> models.QuerySet | None:
         """Return the matches among *jobs* if SQL alone can select them, otherwise ``None``."""
         if not self.text:
@@ -79,36 +88,39 @@ class Search:
             return _in_group(jobs, self.text.removeprefix(GROUP_PREFIX))
         if self.is_indexed:
             return jobs.filter(pk=int(self.text[1:]))
-        known = task_paths()
-        if not known.isdisjoint(self._paths) or self.text in map(registry.name_of, known):
+        if self._is_task_name:
             # Jobs of a task that has moved to another module have the same name.
             has_name = Q(task_path__in=self._paths) | Q(task_path__endswith=f".{self.text}")
             return jobs.filter(has_name | Q(job_key=self.text))
         return None
 
-    def first_ids(
-        self, jobs: models.QuerySet, limit: int | None, *, everywhere: bool = False, last_id: int | None = None
-    ) -> SearchResult:
-        """Return up to *limit* matches among *jobs*, from the `slices_to_search`."""
-        ids = self._by_id(jobs)
-        for piece in [] if self.is_indexed else slices_to_search(jobs, everywhere=everywhere, last_id=last_id):
-            ids += self._scan(jobs.filter(piece.ids), None if limit is None else limit - len(ids))
-            if len(ids) == limit:
-                break
-            if not everywhere:
-                return SearchResult(sorted(ids, reverse=True), is_partial=not piece.is_last)
-        return SearchResult(self._scan(jobs, limit) if self.is_indexed else sorted(ids, reverse=True))
+    def with_indexed_history(self, jobs: models.QuerySet) -> models.QuerySet:
+        """
+        If this is a task's name, limit the done *jobs* to the paths that can match, so that their index applies.
+
+        That leaves out the done jobs of other tasks whose job key is this name, unless the newest slice has one.
+        """
+        if not self.text or not self._is_task_name or tasks_if_done(jobs) is not None:
+            return jobs
+        if (stored := newest_done_jobs(jobs.db)) is None:
+            return jobs
+        paths = {path for path in (*stored, *task_paths()) if path in self._paths or path.endswith(f".{self.text}")}
+        newest = whole_table(jobs).filter(slices.slice_from(jobs, None, slices.SLICE_ROWS).ids)
+        paths.update(newest.filter(job_key=self.text).values_list("task_path", flat=True).distinct())
+        return jobs.filter(Q(task_path__in=sorted(paths)) | Q(status__in=sorted({*Status.values} - {Status.DONE})))
+
+    def first_ids(self, jobs: models.QuerySet, limit: int | None, reach: Reach = NEWEST) -> SearchResult:
+        """Return up to *limit* matches among the *jobs* within *reach*."""
+        if self.is_indexed:
+            return SearchResult(self._scan(jobs, limit))
+        is_continued = reach.everywhere and reach.last_id is not None
+        by_id = [] if is_continued else self._by_id(jobs)[:limit]
+        found = scan(jobs, None if limit is None else limit - len(by_id), reach, self._scan)
+        return found._replace(ids=sorted(by_id + found.ids, reverse=True))
 
     def ids_in(self, jobs: models.QuerySet, limit: int | None) -> list[int]:
         """Return up to *limit* matches among *jobs*, which must be few enough to read in one statement."""
         return sorted([*self._by_id(jobs), *self._scan(jobs, limit)], reverse=True)[:limit]
-
-    def parts(self, jobs: models.QuerySet) -> Iterator[models.QuerySet]:
-        """Yield all matches among *jobs* as querysets that are each quick to read, newest first."""
-        for piece in [Q()] if self.is_indexed else (each.ids for each in slices(jobs)):
-            rows = jobs.filter(piece)
-            exact = self.exact(rows)
-            yield jobs.filter(has_id(self.ids_in(rows, None))) if exact is None else exact
 
     def _by_id(self, jobs: models.QuerySet) -> list[int]:
         return [] if self._id is None else list(jobs.filter(pk=self._id).values_list("pk", flat=True))
@@ -130,7 +142,7 @@ class Search:
             batch = candidates[start : start + BATCH_ROWS]
             found = {pk for pk, task_path in batch if task_path in self._paths}  # a path is never a secret
             if others := [pk for pk, _task_path in batch if pk not in found]:
-                loaded = with_json_text(table.filter(has_id(others)), PREVIEW_BYTES, CALL_COLUMNS)
+                loaded = with_json_text(by_ids(table, others), PREVIEW_BYTES, CALL_COLUMNS)
                 found.update(job.pk for job in loaded if self._matches(job))
             yield from sorted(found, reverse=True)
 
@@ -189,10 +201,16 @@ def with_last_error(jobs: models.QuerySet, column: str, value: str) -> models.Qu
     last = JobAttempt.objects.filter(job=models.OuterRef("pk")).order_by("-claim_version").values(column)[:1]
     without_attempts = UNKNOWN_FINGERPRINT if column == "fingerprint" else None
     found = Coalesce(OwnRowSubquery(last), models.Value(without_attempts), output_field=models.TextField())
-    if column == "fingerprint":
-        return jobs.filter(Q(*(Exact(found, each) for each in value.split(",")), _connector=Q.OR))
-    is_short_name = "." not in value
-    return jobs.filter(EndsWith(found, f".{value}") if is_short_name else Exact(found, value))
+
+    def has_value(text: Any) -> Q:
+        if column == "fingerprint":
+            return Q(*(Exact(text, each) for each in value.split(",")), _connector=Q.OR)
+        is_short_name = "." not in value
+        return Q(EndsWith(text, f".{value}") if is_short_name else Exact(text, value))
+
+    if without_attempts in value.split(","):
+        return jobs.filter(has_value(found))
+    return jobs.filter(WithAttempt(has_value(found), has_value(models.F(column))))
 
 
 def is_id(text: str) -> bool:

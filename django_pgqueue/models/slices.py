@@ -1,11 +1,10 @@
 """
-Search the job table for filters that no index supports, such as the task.
+Read parts of the job table by ID.
 
-On millions of jobs, a single statement would take seconds and hold back vacuum. The table is therefore read in slices,
-newest first. A list reads only the first slice unless the user asks for a full search.
+On millions of jobs, a single statement would take seconds and hold back vacuum. `scans` therefore reads it in slices.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 from django.apps import apps
@@ -15,18 +14,20 @@ from django.db import connections, models
 from django_pgqueue.functions import OwnRowSQL
 
 SLICE_ROWS = 50_000
-
-
-class SearchResult(NamedTuple):
-    """The matching *ids* in list order. If *is_partial*, jobs that were not searched may also match."""
-
-    ids: list[int]
-    is_partial: bool = False
+MAX_ID = 2**63 - 1
 
 
 class Slice(NamedTuple):
     ids: models.Q
-    is_last: bool  # With this slice, the whole table has been read.
+    next_id: int | None  # The next slice starts with this ID. None if this is the last.
+
+
+class IdList(OwnRowSQL):
+    """A subquery for *ids*. One array is much faster to send than a parameter for each ID."""
+
+    def __init__(self, ids: frozenset[int]) -> None:
+        self.ids = ids
+        super().__init__("SELECT unnest(%s::bigint[])", [f"{{{','.join(map(str, sorted(ids)))}}}"])
 
 
 def whole_table(jobs: models.QuerySet) -> Any:
@@ -34,46 +35,21 @@ def whole_table(jobs: models.QuerySet) -> Any:
     return apps.get_model("django_pgqueue", "Job").objects.using(jobs.db)
 
 
-def slices(rows: models.QuerySet, last_id: int | None = None) -> Iterator[Slice]:
-    """Yield primary key ranges of SLICE_ROWS rows that cover the table of *rows* up to *last_id*, newest first."""
-    table = whole_table(rows).order_by("-pk").values_list("pk", flat=True)
-    rest = models.Q() if last_id is None else models.Q(pk__lte=last_id)
-    while (boundary := table.filter(rest)[SLICE_ROWS:].first()) is not None:
-        yield Slice(rest & models.Q(pk__gt=boundary), is_last=False)
-        rest = models.Q(pk__lte=boundary)
-    yield Slice(rest, is_last=True)
-
-
-def slices_to_search(rows: models.QuerySet, *, everywhere: bool, last_id: int | None) -> Iterator[Slice]:
-    """Yield all slices for a search *everywhere*. Otherwise yield the newest, or the one that ends at *last_id*."""
-    if everywhere:
-        yield from slices(rows)
-        return
-    newest = next(slices(rows))
-    if last_id is None or newest.is_last:
-        yield newest
-    else:
-        yield next(slices(rows, last_id))._replace(is_last=False)  # It leaves out the newer jobs.
-
-
-def search(rows: models.QuerySet, limit: int, *, everywhere: bool, last_id: int | None = None) -> SearchResult:
-    """Return up to *limit* of *rows*, newest first, from the `slices_to_search`."""
-    ids: list[int] = []
-    for piece in slices_to_search(rows, everywhere=everywhere, last_id=last_id):
-        ids += first_ids(rows.filter(piece.ids).order_by("-pk"), limit - len(ids))
-        if len(ids) == limit:
-            break
-        if not everywhere:
-            return SearchResult(ids, is_partial=not piece.is_last)
-    return SearchResult(ids)
+def slice_from(rows: models.QuerySet, last_id: int | None, size: int) -> Slice:
+    """Return the range of the newest *size* IDs in the table of *rows*, up to *last_id*."""
+    # Without statistics, the planner expects a range with only one bound to be a third of the table.
+    rest = models.Q(pk__lte=MAX_ID if last_id is None else last_id)
+    table = whole_table(rows) if last_id is None else whole_table(rows).filter(rest)
+    next_id = table.order_by("-pk").values_list("pk", flat=True)[size:].first()
+    return Slice(rest if next_id is None else rest & models.Q(pk__gt=next_id), next_id)
 
 
 def has_id(ids: Iterable[int]) -> models.Q:
-    """Return a condition for *ids*. One array is much faster to send than a parameter for each ID."""
-    return models.Q(pk__in=OwnRowSQL("SELECT unnest(%s::bigint[])", [f"{{{','.join(map(str, ids))}}}"]))
+    """Return a condition for *ids*."""
+    return models.Q(pk__in=IdList(frozenset(ids)))
 
 
-def first_ids(rows: models.QuerySet, limit: int) -> list[int]:
+def first_ids(rows: models.QuerySet, limit: int | None) -> list[int]:
     """Return the first *limit* IDs of *rows*. One array is faster to fetch than that many rows."""
     return _fetch_value("SELECT ARRAY({})", rows, limit) or []
 
@@ -88,7 +64,7 @@ def count(rows: models.QuerySet, limit: int) -> int:
     return _fetch_value("SELECT count(*) FROM ({}) AS counted", rows.order_by(*rows.query.order_by[:1]), limit) or 0
 
 
-def _fetch_value(template: str, rows: models.QuerySet, limit: int) -> Any:
+def _fetch_value(template: str, rows: models.QuerySet, limit: int | None) -> Any:
     try:
         sql, parameters = rows.values("pk")[:limit].query.get_compiler(rows.db).as_sql()
     except EmptyResultSet:

@@ -6,7 +6,7 @@ first five. ``due``, ``limited`` and ``dependencies`` select the jobs that `Job.
 *blocked* and *waiting_for_dependencies*.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import datetime
 from functools import cache
@@ -94,6 +94,13 @@ def in_any(ranges: Sequence[IndexRange]) -> Q:
     return Q(*(each.condition for each in ranges), _connector=Q.OR)
 
 
+def in_statuses(statuses: Iterable[str]) -> Q:
+    """Like ``status__in``, which matches no partial index. Blocked jobs are divided between two."""
+    blocked = Q(status=Status.BLOCKED, lane_state__isnull=True) | Q(status=Status.BLOCKED, lane_state__isnull=False)
+    conditions = [blocked if each == Status.BLOCKED else Q(status=each) for each in sorted(statuses)]
+    return Q(*conditions, _connector=Q.OR) if conditions else Q(pk__in=[])
+
+
 def stored_statuses(name: Any) -> tuple[Any, ...]:
     """Return the statuses that jobs in the status or state *name* have in the database."""
     return STATES[name].statuses if name in STATES else (name,)
@@ -109,10 +116,10 @@ def shown_status(job: Any, now: datetime) -> str:
 
 
 @contextmanager
-def index_scans(using: str) -> Iterator[None]:
+def index_scans(using: str, settings_sql: str = PLANNER_SETTINGS_SQL) -> Iterator[None]:
     """Force index scans. The planner underestimates blocked jobs, and would fetch and sort them all."""
     with transaction.atomic(using):
-        execute(connections[using], PLANNER_SETTINGS_SQL)
+        execute(connections[using], settings_sql)
         yield
         transaction.set_rollback(True, using)  # SET LOCAL would otherwise last for the caller's transaction
 

@@ -26,6 +26,7 @@ from tests.support.admin_pages import (
     text_of,
     unsaved_job,
 )
+from tests.support.rows import from_now
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("in_english")]
 
@@ -310,12 +311,12 @@ def test_search_by_job_key(admin, term):
     assert shown_ids(admin.get(LIST, {"q": term})) == [wanted.pk]
 
 
-@pytest.mark.parametrize("query", ["task=shop.tasks.rare", "q=shop.tasks.rare", "task=shop.tasks.rare&status=pending"])
+@pytest.mark.parametrize("query", ["queue=rare", "q=shop.tasks.rare", "queue=rare&status=scheduled"])
 def test_unindexed_search_covers_newest_slice_until_asked_for_all(admin, monkeypatch, query):
     monkeypatch.setattr(slices, "SLICE_ROWS", 3)
     ids = make_jobs(10)[::-1]
     rare = [ids[place] for place in (0, 2, 3, 5, 6, 9)]  # at both ends of each slice
-    Job.objects.filter(pk__in=rare).update(task_path="shop.tasks.rare")
+    Job.objects.filter(pk__in=rare).update(task_path="shop.tasks.rare", queue_name="rare", available_at=from_now(3_600))
 
     newest = admin.get(f"{LIST}?{query}")
     [link] = re.findall(r'<a href="([^"]*)">Search all jobs', text_of(newest))

@@ -4,7 +4,7 @@ import pytest
 
 from django_pgqueue.admin import JobAdmin, actions
 from django_pgqueue.admin.action_labels import ACTIONS
-from django_pgqueue.models import Job, slices
+from django_pgqueue.models import Job, querysets
 from tests.support.admin_pages import history, make_job, rows_of, run_action, text_of
 from tests.support.forms import submit_form
 from tests.support.rows import HOUR, ago, from_now
@@ -58,7 +58,7 @@ def test_jobs_that_are_due_do_not_count_for_run_now(admin):
 
 
 def test_a_job_that_arrives_during_the_action_is_left_alone(admin, monkeypatch):
-    monkeypatch.setattr(slices, "SLICE_ROWS", 2)
+    monkeypatch.setattr(querysets, "BATCH_ROWS", 2)
     jobs = [make_job() for _ in range(5)]
     page = run_action(admin, "cancel", jobs[0], query="?queue=default", select_across="1")
     monkeypatch.setattr(actions, "log_many", lambda *arguments: make_job())

@@ -162,7 +162,7 @@ def test_page_runs_two_queries_for_any_number_of_groups(admin):
         admin.get(PAGE)
 
     assert len([query for query in statements if "django_pgqueue_" in query["sql"]]) == 2
-    assert len(statements) <= 5
+    assert len([query for query in statements if "SAVEPOINT" not in query["sql"]]) <= 5
 
 
 def test_page_without_dead_letters(admin):

@@ -115,7 +115,7 @@ def test_list_count_is_capped(admin):
     listed = [sql for sql in map(sql_of, statements) if 'FROM "django_pgqueue_job"' in sql]
     assert [sql for sql in listed if "COUNT(" in sql] == []
     assert len([sql for sql in listed if "LIMIT 10000" in sql]) == 1
-    assert [sql for sql in listed if "LIMIT" not in sql and '"id" IN (' not in sql] == []
+    assert [sql for sql in listed if "LIMIT" not in sql and '"id" = ANY(' not in sql] == []
 
 
 def test_capped_count_has_plus_sign(admin, monkeypatch):

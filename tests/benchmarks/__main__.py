@@ -25,6 +25,7 @@ from . import (  # noqa: E402
     drain,
     enqueue,
     fleet,
+    history,
     horizon,
     idle,
     io,
@@ -81,6 +82,7 @@ BENCHMARKS = {
     "dependencies": Benchmark(dependencies.cases, add_ratios=dependencies.add_ratios),
     "messages": Benchmark(messages.cases, add_ratios=messages.add_ratios),
     "admin": Benchmark(admin.cases),
+    "history": Benchmark(history.cases),
 }
 
 

@@ -153,7 +153,7 @@ def test_outage_notice_and_full_search_link(visit, monkeypatch, options):
     Pause.objects.create(backend="default", queue_name="messages", paused_by=BY_OUTAGE, note=reason)
     page = visit(**options)
 
-    for url in (OVERVIEW, f"{LIST}?task=shop.tasks.rare"):
+    for url in (OVERVIEW, f"{LIST}?queue=messages"):
         page.goto(url)
         expect(page.get_by_text(reason)).to_be_visible()
         assert violations(page) == []

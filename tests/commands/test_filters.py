@@ -5,12 +5,13 @@ from argparse import ArgumentParser
 
 import pytest
 
-from django_pgqueue.management.subcommands import filters
+from django_pgqueue.management.subcommands import filters, listing
 from django_pgqueue.management.subcommands.actions import JOB_ACTIONS
 from django_pgqueue.models import Job, slices
 from tests.support.admin_pages import make_attempt, make_job
 from tests.support.app.tasks import add
 from tests.support.commands import subcommand_parsers
+from tests.support.helpers import second_connection, sql
 from tests.support.rows import HOUR, from_now
 
 pytestmark = pytest.mark.django_db
@@ -93,3 +94,30 @@ def test_a_pattern_in_place_of_a_queue_is_explained(pgqueue):
 
     assert pgqueue("hold", "--queue", "em*").startswith("No jobs were held")
     assert "pattern" in pgqueue.errors.lower()
+
+
+@pytest.mark.parametrize("status", ["done", "failed"])
+def test_a_queue_with_only_old_jobs_is_not_called_unknown(pgqueue, monkeypatch, status):
+    monkeypatch.setattr(filters, "RECENT_IDS", 1)
+    make_job(status, queue_name="reports", task_path="shop.nightly")
+    make_job("done", queue_name="tenant")
+    make_job("done")
+
+    for words, is_unknown in ("hold --queue reports", False), ("list --queue tenant", False), ("list --queue x", True):
+        pgqueue(*words.split())
+        assert ("Unknown queue" in pgqueue.errors) == is_unknown, words
+
+
+@pytest.mark.django_db(transaction=True)
+def test_a_list_shows_the_jobs_that_were_in_its_status_when_it_began(pgqueue, monkeypatch):
+    job, find = make_job(), listing.newest_ids
+
+    def find_then_change(*arguments):
+        ids = find(*arguments)
+        with second_connection() as other:
+            sql(other, "UPDATE django_pgqueue_job SET status = 'held'")
+        return ids
+
+    monkeypatch.setattr(listing, "newest_ids", find_then_change)
+
+    assert pgqueue("list", "--status", "pending").split()[:2] == [str(job.pk), "pending"]

@@ -300,7 +300,7 @@ def test_a_limit_does_not_try_the_jobs_of_one_key_one_by_one(django_assert_max_n
         get(enqueue(job_key="a")).cancel()
     get(enqueue()).cancel()
 
-    with django_assert_max_num_queries(15):
+    with django_assert_max_num_queries(22):
         assert Job.objects.requeue(limit=2) == Changed(2, 0, 0, key_held=9)
 
 

@@ -3,6 +3,7 @@
 import pytest
 
 from django_pgqueue.models import Job, search, slices
+from django_pgqueue.models.scans import EVERYWHERE
 from django_pgqueue.models.search import Search
 from tests.support.admin_pages import make_job, unsaved_job
 from tests.support.helpers import run_sql
@@ -101,8 +102,7 @@ def test_search_covers_the_newest_slice_until_asked_for_all(monkeypatch):
     ids = [make_job(args=["x1"]).pk for _ in range(7)][::-1]
     jobs, query = Job.objects.all(), Search("x1")
 
-    assert query.first_ids(jobs, 100) == (ids[:3], True)
-    assert query.first_ids(jobs, 100, everywhere=True) == (ids, False)
-    assert query.first_ids(jobs, 4, everywhere=True) == (ids[:4], False)
-    assert [{job.pk for job in part} for part in query.parts(jobs)] == [{*ids[:3]}, {*ids[3:6]}, {ids[6]}]
+    assert query.first_ids(jobs, 100) == (ids[:3], True, ids[3])
+    assert query.first_ids(jobs, 100, EVERYWHERE) == (ids, False, None)
+    assert query.first_ids(jobs, 4, EVERYWHERE) == (ids[:4], False, None)
     assert [Search(text).first_ids(jobs, 100).ids for text in (f"#{ids[-1]}", str(ids[-1]))] == [[ids[-1]]] * 2

@@ -98,7 +98,7 @@ def test_jobs_in_other_statuses_are_counted_but_not_read():
     Job.objects.exclude(pk=first + 1).update(status="held")
     jobs = SHAPES["window"](Job.objects.all())
 
-    assert list(selections.Selection(jobs, 9, status="held").batches(only_applicable=False)) == [
+    assert list(selections.Selection(jobs, 9, ["held"]).batches(only_applicable=False)) == [
         {first: "held", first + 2: "held"}
     ]
     assert jobs.unhold() == (2, 0, 1, 0, 0)

@@ -119,7 +119,7 @@ class Node(NamedTuple):
         return [job for job in jobs.celery_jobs(self.options, "running") if job.claimed_by.startswith(owners)]
 
     def _waiting(self) -> Any:
-        waiting = jobs.celery_jobs(self.options, "pending", "blocked")
+        waiting = jobs.queued_jobs(self.options)
         return waiting if self.is_first else waiting.none()
 
     def _describe(self, found: Iterable[Job], *, safe: bool = False) -> Iterator[dict[str, Any]]:
@@ -171,7 +171,7 @@ def execute(command: Mapping[str, Any], options: Options) -> list[dict[str, Any]
 
 def due_jobs(celery_queue: str, options: Options) -> Any:
     """Return the jobs that a broker would hold in *celery_queue*. Those with a future ETA would be at a worker."""
-    waiting = jobs.celery_jobs(options, "pending", "blocked")
+    waiting = jobs.queued_jobs(options)
     return waiting.filter(queue_name=options.queue_name(celery_queue), available_at__lte=Now())
 
 

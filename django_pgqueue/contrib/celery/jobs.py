@@ -12,6 +12,7 @@ from celery.exceptions import TimeLimitExceeded, WorkerLostError
 from celery.utils.nodenames import gethostname, nodename
 from celery.worker.request import Request
 from django.db import connections
+from django.db.models import Q
 from kombu.exceptions import KombuError
 from kombu.utils.imports import symbol_by_name
 
@@ -34,6 +35,12 @@ _request_class = cache(symbol_by_name)
 def celery_jobs(options: Options, *statuses: str) -> Any:
     jobs = Job.objects.using(options.task_backend.database)
     return jobs.filter(backend=options.backend, task_path__startswith=PREFIX, status__in=statuses)
+
+
+def queued_jobs(options: Options) -> Any:
+    """Return the pending and blocked jobs. Each alternative matches a partial index, which ``status__in`` doesn't."""
+    blocked = Q(status="blocked", lane_state__isnull=True) | Q(status="blocked", lane_state__isnull=False)
+    return celery_jobs(options, "pending", "blocked").filter(Q(status="pending") | blocked)
 
 
 # The index of job keys begins with the task, so step through the tasks that have live jobs. The range holds an id and

@@ -117,8 +117,8 @@ def _check_alias(alias: str) -> Spared | None:
 def _leads_to_pgpool(parameters: dict[str, Any]) -> bool:
     """Raise if that is unknown. A full Pgpool-II accepts no login, so an address that doesn't respond may be one."""
     doubts = []
-    attempt: dict[str, Any]
-    for attempt in conninfo_attempts(parameters):  # As psycopg tries them, but it would raise only the last error.
+    attempts: list[Any] = conninfo_attempts(parameters)  # psycopg would try them too, but raise only the last error.
+    for attempt in attempts:
         try:
             connection = psycopg.connect(**attempt)
         except psycopg.Error as error:

@@ -23,6 +23,7 @@ from django_pgqueue.models.calls import calls_by_id, describe_doubt, describe_ed
 from django_pgqueue.models.dependencies import failed_dependencies_of
 from django_pgqueue.models.pauses import missed_jobs_warning
 from django_pgqueue.models.querysets import Changed, JobQuerySet, reschedule_and_count, times_to_keep
+from django_pgqueue.models.selections import oldest_id
 
 from ..arguments import Merge, add_option, as_list, check_queues, parsed_by
 from . import filters
@@ -319,7 +320,8 @@ def _edit_arguments(subcommand: str, command: Invocation, jobs: JobQuerySet[Job]
     options = command.options
     if not options["assignments"] and options["call_args"] is None and options["call_kwargs"] is None:
         raise CommandError("Specify --set, --args or --kwargs.")
-    first = jobs.filter(status__in=JOB_ACTIONS[subcommand].from_statuses).order_by("pk").first()
+    first_id = oldest_id(jobs.filter(status__in=JOB_ACTIONS[subcommand].from_statuses))
+    first = None if first_id is None else command.jobs.filter(pk=first_id).first()
     changes = {name.removesuffix(":"): _value(name, text, first) for name, text in options["assignments"]}
     return {"changes": changes, "args": options["call_args"], "kwargs": options["call_kwargs"]}
 

@@ -18,10 +18,13 @@ from django_pgqueue.core.parsing import did_you_mean, parse_queue_names, parse_s
 from django_pgqueue.core.states import Status
 from django_pgqueue.db.scan import scan_queues
 from django_pgqueue.models import Job
+from django_pgqueue.models.candidates import newest_done_jobs, not_done
+from django_pgqueue.models.conditions import by_ids
 from django_pgqueue.models.querysets import JobQuerySet
+from django_pgqueue.models.scans import EVERYWHERE, newest_ids
 from django_pgqueue.models.search import Search, with_last_error
-from django_pgqueue.models.slices import has_id
-from django_pgqueue.models.statuses import STATES, in_any, index_ranges
+from django_pgqueue.models.slices import has_id, whole_table
+from django_pgqueue.models.statuses import STATES, in_any, index_ranges, index_scans
 from django_pgqueue.models.task_paths import resolve_task_name, task_hint, task_paths
 
 from ..arguments import as_list, parsed_by, pattern_hint
@@ -29,6 +32,7 @@ from .base import Invocation
 
 EXPIRED = "expired"
 STATUSES = (*Status.values, *STATES)
+RECENT_IDS = 100_000  # Ends the search for the newest jobs of a backend that has few, in a table that others fill.
 ERROR_COLUMNS = {"error": "error_class", "fingerprint": "fingerprint"}
 
 
@@ -80,14 +84,14 @@ def has_status(status: str, using: str) -> Q:
     return in_any(index_ranges(status, using)) if status in STATES else Q(status=status)
 
 
-def filtered(command: Invocation, jobs: JobQuerySet[Job]) -> JobQuerySet[Job]:
+def filtered(command: Invocation, jobs: JobQuerySet[Job], *, notes_queues: bool = True) -> JobQuerySet[Job]:
     """Return the *jobs* that match the options other than ``--search``. Print a note about unknown names."""
     if chosen := statuses(command.options):
         jobs = jobs.filter(Q(*(has_status(status, jobs.db) for status in chosen), _connector=Q.OR))
     if values := as_list(command.options["queue"]):
-        names = queue_names(command, values)
-        _note_unknown_queues(command, names)
-        jobs = jobs.filter(queue_name__in=names)
+        if notes_queues:
+            note_unknown_queues(command)
+        jobs = jobs.filter(queue_name__in=queue_names(command, values))
     if values := as_list(command.options["task"]):
         jobs = jobs.filter(task_path__in=[path for value in values for path in _task_paths(command, value)])
     for name, column in ERROR_COLUMNS.items():
@@ -99,7 +103,7 @@ def filtered(command: Invocation, jobs: JobQuerySet[Job]) -> JobQuerySet[Job]:
 def searched(command: Invocation, jobs: JobQuerySet[Job], limit: int | None = None) -> JobQuerySet[Job]:
     """Return the *jobs* that match ``--search``, however old they are. The search ends after *limit* matches."""
     text = " ".join(as_list(command.options["search"]))
-    return among(jobs, Search(text).first_ids(jobs, limit, everywhere=True).ids) if text else jobs
+    return among(jobs, Search(text).first_ids(jobs, limit, EVERYWHERE).ids) if text else jobs
 
 
 def among(jobs: JobQuerySet[Job], ids: list[int]) -> JobQuerySet[Job]:
@@ -108,26 +112,38 @@ def among(jobs: JobQuerySet[Job], ids: list[int]) -> JobQuerySet[Job]:
 
 def queue_names(command: Invocation, values: list[str]) -> list[str]:
     """Return the queues that *values* name. The name of a queue that has jobs is not split at its commas."""
-    in_use = {value for value in values if "," in value and command.jobs.filter(queue_name=value).exists()}
+    in_use = {value for value in values if "," in value and _is_in_use(command, value)}
     return [name for value in values for name in parse_queue_names([value], in_use & {value} or command.backend.queues)]
 
 
-def _note_unknown_queues(command: Invocation, names: list[str]) -> None:
+def note_unknown_queues(command: Invocation, seen: Collection[str] = ()) -> None:
+    """Print a note about each value of ``--queue`` that seems to be mistyped. Those *seen* in a result are not."""
     backend = command.backend
-    undeclared = [name for name in names if name not in backend.queues and "," not in name]
+    names = queue_names(command, as_list(command.options["queue"]))
+    undeclared = [name for name in names if name not in {*backend.queues, *seen} and "," not in name]
     if not undeclared:
         return
     known = backend.queues | {each.queue_name for each in scan_queues(connections[backend.database])}
     for name in undeclared:
-        if name not in known and not command.jobs.filter(queue_name=name).exists():
+        if name not in known and not _is_in_use(command, name):
             hint = pattern_hint(name) or did_you_mean(name, known | _recent(command, "queue_name"))
             command.note(f"Unknown queue {name!r}.{hint}")
+
+
+def _is_in_use(command: Invocation, queue_name: str) -> bool:
+    """No index has the queues of done jobs, so only the newest of those count, and the newest of each task."""
+    jobs = command.jobs.filter(queue_name=queue_name)
+    return (
+        queue_name in _recent(command, "queue_name")
+        or by_ids(jobs, (newest_done_jobs(jobs.db) or {}).values()).exists()
+        or bool(newest_ids(not_done(jobs), 1))
+    )
 
 
 def _task_paths(command: Invocation, value: str) -> list[str]:
     """Return the paths that one value of ``--task`` stands for. Jobs may have a task that no longer exists."""
     paths = registry.paths_named(value)
-    if not task_paths().isdisjoint(paths) or command.jobs.filter(task_path__in=paths).exists():
+    if not task_paths().isdisjoint(paths) or newest_ids(command.jobs.filter(task_path__in=paths), 1):
         return paths
     if "," in value:
         return [path for part in value.split(",") for path in _task_paths(command, part.strip())]
@@ -140,7 +156,10 @@ def _task_paths(command: Invocation, value: str) -> list[str]:
 
 def _recent(command: Invocation, column: str) -> set[str]:
     """Return the values of *column* among the newest jobs."""
-    return set(command.jobs.order_by("-pk").values_list(column, flat=True)[:1_000])
+    newest = command.jobs.order_by("-pk")
+    first_id = (whole_table(newest).order_by("-pk").values_list("pk", flat=True).first() or 0) - RECENT_IDS
+    with index_scans(newest.db):
+        return set(newest.filter(pk__gt=first_id).values_list(column, flat=True)[:1_000])
 
 
 def full_task_path(name: str, paths: Collection[str]) -> str:

@@ -1,15 +1,21 @@
 """``pgqueue list``: one line for each job."""
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
+from django.db import connections, transaction
 from django.utils import timezone
 
 from django_pgqueue.core.formatting import to_local_time
 from django_pgqueue.core.job_result import Progress
 from django_pgqueue.core.parsing import parse_integer
 from django_pgqueue.core.states import STATUS_TIME_FIELDS, Status
+from django_pgqueue.db.base import execute
 from django_pgqueue.models import Job
 from django_pgqueue.models.calls import CALL_COLUMNS, PREVIEW_BYTES, UNREADABLE, call_of, stored_json, with_json_text
+from django_pgqueue.models.conditions import by_ids
+from django_pgqueue.models.scans import newest_ids
 from django_pgqueue.models.statuses import shown_status
 
 from ..arguments import add_option, parsed_by
@@ -50,10 +56,11 @@ def add_subcommands(subparsers: Any) -> None:
 
 def list_jobs(command: Invocation) -> None:
     limit = command.options["limit"]
-    chosen = filters.searched(command, filters.filtered(command, command.jobs), limit)
-    jobs = list(
-        with_json_text(chosen.only(*COLUMNS), PREVIEW_BYTES, (*CALL_COLUMNS, "progress")).order_by("-pk")[:limit]
-    )
+    chosen = filters.searched(command, filters.filtered(command, command.jobs, notes_queues=False), limit)
+    with _one_snapshot(chosen.db):
+        newest = by_ids(chosen, newest_ids(chosen, limit)).only(*COLUMNS).order_by("-pk")
+        jobs = list(with_json_text(newest, PREVIEW_BYTES, (*CALL_COLUMNS, "progress")))
+    filters.note_unknown_queues(command, {job.queue_name for job in jobs})
     if command.options["json"]:
         command.print_json(list(map(_as_object, jobs)))
         return
@@ -63,6 +70,17 @@ def list_jobs(command: Invocation) -> None:
         command.note("No matching jobs.")
     elif len(jobs) == limit:
         command.note(f"Showing the newest {len(jobs)}. Use --limit to show more.")
+
+
+@contextmanager
+def _one_snapshot(using: str) -> Iterator[None]:
+    """Keep short jobs from leaving their status between two statements. A caller's transaction stays as it is."""
+    connection = connections[using]
+    is_own = connection.vendor == "postgresql" and connection.get_autocommit()
+    with transaction.atomic(using):
+        if is_own:
+            execute(connection, "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+        yield
 
 
 def _as_object(job: Job) -> dict[str, Any]:

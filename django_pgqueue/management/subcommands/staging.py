@@ -10,7 +10,9 @@ from django_pgqueue.core.states import Status
 from django_pgqueue.core.text import manage_command
 from django_pgqueue.db.controls.actions import CANCEL
 from django_pgqueue.functions import ClockTimestamp
-from django_pgqueue.models import DeferredCall, Job, Schedule
+from django_pgqueue.models import DeferredCall, Job, JobQuerySet, Schedule
+from django_pgqueue.models.candidates import through_indexes
+from django_pgqueue.models.selections import oldest_id
 
 from .base import Invocation, add_dry_run, add_operator, add_subcommand
 
@@ -33,7 +35,7 @@ def prepare_staging(command: Invocation) -> None:
     jobs = Job.objects.using(alias).filter(status__in=CANCEL.from_statuses)
     schedules = Schedule.objects.using(alias).filter(is_enabled=True)
     calls = DeferredCall.objects.using(alias).all()
-    cancelled, disabled = jobs.count() + calls.count(), schedules.count()
+    cancelled, disabled = _count(jobs) + calls.count(), schedules.count()
     info = connections[alias].connection.info
     name, place = info.dbname, f"the database {info.dbname!r} on {info.host}:{info.port}"
     if not command.is_dry_run:
@@ -48,10 +50,15 @@ def prepare_staging(command: Invocation) -> None:
     text = command.outcome(f"{cancelled} job(s) cancelled and {disabled} schedule(s) disabled in {place}.")
     counts = {"cancelled": cancelled, "disabled": disabled}
     command.print_rows([{"text": text, "database": name, **counts, **command.dry_run_json}])
-    if not command.is_dry_run and (left := jobs.count() + calls.count()):
+    if not command.is_dry_run and (left := _count(jobs) + calls.count()):
         raise CommandError(f"{left} job(s) are locked or new. Stop what is using the database, and run this again.")
     if not command.is_dry_run:
         _advise_deletion(command, alias)
+
+
+def _count(jobs: JobQuerySet[Job]) -> int:
+    with through_indexes(jobs) as indexed:
+        return indexed.count()
 
 
 def _confirm(command: Invocation, name: str) -> None:
@@ -67,7 +74,7 @@ def _confirm(command: Invocation, name: str) -> None:
 def _advise_deletion(command: Invocation, alias: str) -> None:
     revivable = Job.objects.using(alias).filter(status__in=[Status.FAILED, Status.CANCELLED])
     for backend in backends_in(alias):
-        if revivable.filter(backend=backend.alias).exists():
+        if oldest_id(revivable.filter(backend=backend.alias)) is not None:
             command.note("Production's failed and cancelled jobs can still be requeued. To delete them, run:")
             # `prune` would keep the dead letters that block an order.
             for step in ("pgqueue discard --all", "pgqueue prune --status cancelled --older-than 0"):

@@ -65,6 +65,10 @@ def main(arguments: list[str]) -> None:
             from .pages import time_page
 
             print_result(**time_page(url))
+        case ["request", text]:
+            from .pages import time_request
+
+            print_result(**time_request(text))
         case ["fan-in", count, on_failure]:
             _fan_in(int(count), on_failure)
         case ["publish", topic, count, keys]:

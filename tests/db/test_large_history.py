@@ -1,0 +1,194 @@
+"""Commands, actions and lists read about as many rows as they concern, whatever the planner's statistics say."""
+
+from collections import Counter
+from contextlib import contextmanager
+
+import pytest
+from django.db import connection, transaction
+from django.test.utils import CaptureQueriesContext
+
+from django_pgqueue.admin import changelist, filters
+from django_pgqueue.db import pruning
+from django_pgqueue.models import Job, candidates, querysets, scans, slices
+from tests.commands.conftest import pgqueue  # noqa: F401
+from tests.support.admin_pages import LIST, make_attempt, make_job, messages_of, run_action, shown_ids, text_of
+from tests.support.app.tasks import add, nothing
+from tests.support.helpers import run_sql
+from tests.support.rows import from_now
+
+pytestmark = [pytest.mark.system, pytest.mark.django_db, pytest.mark.usefixtures("in_english")]
+
+DONE = 50_000
+FEW = DONE // 6
+FREQUENT, RARE, MONDAY = add.module_path, nothing.module_path, "shop.tasks.monday"
+
+FILL_SQL = """
+INSERT INTO django_pgqueue_job (backend, queue_name, priority, task_path, args, kwargs, status, attempts, max_attempts,
+                                claim_version, finished_at)
+SELECT 'default', 'default', 0, {path}, jsonb_build_array(n, 'word'), '{{}}', '{status}', 0, 5, 0,
+       CASE WHEN '{status}' IN ('done', 'failed') THEN now() - interval '1 day' END
+  FROM generate_series(1, {count}) AS n
+"""
+HISTORY_PATHS = f"CASE WHEN mod(n, 10000) = 9 THEN '{RARE}' WHEN n < 15000 THEN '{MONDAY}' ELSE '{FREQUENT}' END"
+
+# The rows of sequential scans, and the entries of index scans.
+READS_SQL = """
+SELECT sum(pg_stat_get_xact_tuples_returned(indexrelid)) + pg_stat_get_xact_tuples_returned(indrelid)
+  FROM pg_index
+ WHERE indrelid = 'django_pgqueue_job'::regclass
+ GROUP BY indrelid
+"""
+
+
+def fill(count, status, path=f"'{FREQUENT}'"):
+    run_sql(FILL_SQL.format(path=path, status=status, count=count))
+
+
+@pytest.fixture(scope="module", params=["fresh", "none", "pending", "failed", "done"])
+def history(request, django_db_setup, django_db_blocker):
+    """Statistics named after a status date from when all jobs were in it, and had the task that is now rare."""
+    with django_db_blocker.unblock(), transaction.atomic():
+        run_sql("SET CONSTRAINTS ALL IMMEDIATE; SET LOCAL max_parallel_workers_per_gather = 0")
+        run_sql("TRUNCATE django_pgqueue_job CASCADE")  # so that the rollback also restores the table's size
+        if request.param not in ("fresh", "none"):
+            fill(300, request.param, f"'{RARE}'")
+            run_sql("ANALYZE django_pgqueue_job; DELETE FROM django_pgqueue_job")
+        make_attempt(make_job("done"), error_class="builtins.KeyError")
+        fill(DONE, "done", HISTORY_PATHS)
+        for status in ("pending", "held", "running", "failed", "cancelled"):
+            make_attempt(make_job(status, args=[1, "needle"], available_at=from_now(3_600)))
+        make_job("blocked", args=[1, "needle"], lane="order:1", queue_name="undeclared")
+        if request.param == "fresh":
+            run_sql("ANALYZE django_pgqueue_job")
+        yield
+        transaction.set_rollback(True)
+
+
+@pytest.fixture(autouse=True)
+def _small_slices(history, monkeypatch):
+    monkeypatch.setattr(slices, "SLICE_ROWS", 500)
+    # The menu of tasks has a sample of fixed size. Without statistics, the planner scans a small table for it.
+    monkeypatch.setattr(filters.StoredTasks, "refresh", lambda *arguments: frozenset())
+    monkeypatch.setattr(scans, "STEP_ROWS", 100)
+    monkeypatch.setattr(changelist, "COUNTED_ROWS", 100)
+    monkeypatch.setattr(changelist, "NEWEST_ROWS", 100)
+    monkeypatch.setattr(changelist.CappedPaginator, "limit", 100)
+
+
+@contextmanager
+def reading_at_most(rows, what=""):
+    """Roll the block back."""
+    reads = Counter()
+
+    def count(execute, sql, *rest):
+        [(before,)] = connection.connection.execute(READS_SQL)
+        result = execute(sql, *rest)
+        [(after,)] = connection.connection.execute(READS_SQL)
+        reads[" ".join(sql.replace('"django_pgqueue_job".', "").split())] += after - before
+        return result
+
+    with transaction.atomic(), connection.execute_wrapper(count):
+        yield
+        transaction.set_rollback(True)
+    assert reads.total() <= rows, f"{what}: {reads.most_common(1)}"
+
+
+COMMANDS = {
+    "requeue --all": "2 requeued",
+    "requeue --task add --dry-run": "2 requeued",
+    "requeue --error OSError --limit 1": "1 requeued",
+    "requeue --search needle": "2 requeued",
+    "edit --all --set a=2": "2 requeued",
+    "edit-waiting --queue default --set a=2": "2 edited",
+    "reschedule --queue default --to 1m": "2 rescheduled",
+    "run-now --all": "1 made due",
+    "run-again --task nothing": "5 repeated",
+    "move --task add --to-queue email": "3 moved",
+    "hold --queue undeclared,email": "1 held",
+    "hold --queue emial": "No jobs",
+    "hold --task mistyped": "No jobs",
+    "unhold --all": "1 unheld",
+    "start-anyway --all": "1 unblocked",
+    "cancel --search needle": "4 cancelled",
+    "discard --all": "1 discarded",
+    "prune --status failed,cancelled --older-than 0": "1 cancelled job(s)",
+    "prune --task nothing --older-than 1h": "5 done job(s)",
+    "prepare-staging --noinput": "4 job(s) cancelled",
+}
+LISTS = {
+    "--status blocked": 1,
+    "--status failed,held,running": 3,
+    "--status scheduled": 1,
+    "--status done": 20,
+    "--task nothing": 5,
+    "--task add": 20,
+    f"--task {MONDAY}": 20,
+    f"--task {MONDAY} --status done": 20,
+    "--task nothing --search word": 5,
+    "--task mistyped": 0,
+    "--error KeyError": 1,
+}
+
+
+def test_commands_read_no_other_done_jobs(pgqueue):  # noqa: F811
+    for words, expected in COMMANDS.items():
+        with reading_at_most(FEW, words):
+            assert expected in pgqueue(*words.split()), words
+    for words, count in LISTS.items():
+        with reading_at_most(FEW, words):
+            assert len(pgqueue("list", *words.split()).splitlines()) == count, words
+
+
+def test_the_admin_lists_all_of_a_tasks_jobs(admin):
+    queries = [(f"task={path}", Job.objects.filter(task_path=path)) for path in (RARE, FREQUENT, MONDAY)]
+    queries += [(query, queries[0][1]) for query in ("q=nothing", f"task={RARE}&q=word", f"task={RARE}&to=2099-01-01")]
+    queries += [(f"{query}&status=done", jobs.filter(status="done")) for query, jobs in queries]
+
+    for query, jobs in queries:
+        with reading_at_most(FEW, query):
+            response = admin.get(f"{LIST}?{query}")
+
+        assert shown_ids(response) == list(jobs.order_by("-pk").values_list("pk", flat=True)[:40]), query
+        assert "were searched" not in text_of(response), query
+
+
+def test_an_action_on_all_matching_jobs_reads_no_other_done_jobs(admin):
+    for query in ("", "?queue=default", "?q=needle&older=all", "?q=add"):
+        for action, count in (("unhold", 1), ("requeue", 2)):
+            data = {"action": action, "_selected_action": 0, "select_across": 1, "confirmed": "yes"}
+            with reading_at_most(FEW, query):
+                page = run_action(admin, action, Job(pk=0), query=query, select_across="1")
+            with reading_at_most(FEW, query):
+                admin.post(LIST + query, data)
+
+                assert str(page.context["changing"]) == messages_of(admin.get(LIST))[0][1].split()[0] == str(count)
+
+
+def test_a_queryset_action_only_counts_done_jobs(monkeypatch):
+    monkeypatch.setattr(slices, "SLICE_ROWS", 5_000)
+    monkeypatch.setattr(querysets, "BATCH_ROWS", 100)
+    for jobs in (Job.objects.all(), *(Job.objects.filter(task_path=path) for path in (FREQUENT, MONDAY, RARE))):
+        total, held = jobs.count(), jobs.filter(status="held").count()
+
+        with reading_at_most(total + FEW), CaptureQueriesContext(connection) as statements:
+            assert jobs.unhold() == (held, 0, total - held, 0, 0)
+
+        assert len(statements) < 80
+
+
+def test_statements_by_id_do_not_read_the_index_of_done_jobs():
+    job = Job.objects.order_by("pk").first()
+
+    with reading_at_most(FEW):
+        assert job.run_again() and Job.objects.filter(pk=job.pk).dry_run().run_again()
+        assert pruning.prune(connection, 0, 60, 100).deleted == 100
+
+
+@pytest.mark.parametrize("kept_ids", [500, 100_000])
+def test_a_large_backlog_is_read_only_a_few_times(pgqueue, monkeypatch, kept_ids):  # noqa: F811
+    monkeypatch.setattr(candidates, "MAX_KEPT_IDS", kept_ids)
+    monkeypatch.setattr(querysets, "BATCH_ROWS", 100)
+    fill(4_000, "pending")
+
+    with reading_at_most(4_000 * 12):
+        assert pgqueue("hold", "--status", "pending") == "4001 held\n"

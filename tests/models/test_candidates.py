@@ -1,0 +1,167 @@
+"""Going through the indexes selects the same jobs as the queryset itself."""
+
+import pickle
+from random import Random
+
+import pytest
+from django.db import OperationalError, connection, transaction
+from django.db.models import F, Q
+
+from django_pgqueue.core.states import Status
+from django_pgqueue.db import done_jobs
+from django_pgqueue.models import Job, JobAttempt, candidates, querysets, scans, slices
+from django_pgqueue.models.search import with_last_error
+from django_pgqueue.models.slices import has_id
+from tests.support.admin_pages import NOON, make_job, make_jobs, new_attempt, unsaved_job
+from tests.support.helpers import run_sql
+
+pytestmark = pytest.mark.django_db
+
+PATHS = ["shop.a", "shop.a2", "shop.b", "shop.B"]
+
+
+@pytest.fixture(autouse=True)
+def _small_steps(monkeypatch):
+    monkeypatch.setattr(querysets, "BATCH_ROWS", 3)
+    monkeypatch.setattr(slices, "SLICE_ROWS", 7)
+    monkeypatch.setattr(scans, "STEP_ROWS", 5)
+    monkeypatch.setattr(candidates, "MAX_KEPT_IDS", 8)
+
+
+def random_jobs(random):
+    jobs = Job.objects.bulk_create(
+        unsaved_job(
+            random.choice([*Status.values, "held", *["done"] * 10]),
+            task_path=random.choices(PATHS, [6, 1, 2, 1])[0],
+            priority=random.randrange(2),
+        )
+        for _ in range(70)
+    )
+    JobAttempt.objects.bulk_create(
+        new_attempt(job, version, error_class=random.choice(["a.Error", "a.Other"]))
+        for job in random.sample(jobs, 25)
+        for version in (1, 2)
+    )
+    return [job.pk for job in jobs]
+
+
+def random_condition(random, ids, depth=2):
+    if depth and random.random() < 0.7:
+        one, other = (random_condition(random, ids, depth - 1) for _ in range(2))
+        return random.choice([one & other, one & other, one | other, one ^ other, ~one])
+    return random.choice(
+        [
+            Q(status=random.choice(Status.values)),
+            Q(status__in=random.sample(Status.values, 4)),
+            Q(status=F("status")),
+            Q(status__gt="done"),
+            Q(task_path=random.choice(PATHS)),
+            Q(task_path__in=random.sample(PATHS, 2)),
+            Q(task_path__iexact="shop.b"),
+            Q(priority=0),
+            Q(pk__gte=random.choice(ids)),
+            Q(pk__in=random.sample(ids, 30)),
+            has_id(random.sample(ids, 30)),
+        ]
+    )
+
+
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.system) for seed in range(1, 9))])
+def test_any_filter_selects_the_same_jobs(seed):
+    random = Random(seed)
+    ids = random_jobs(random)
+    for _ in range(50 if seed else 15):
+        jobs = Job.objects.filter(random_condition(random, ids))
+        jobs = with_last_error(jobs, "error_class", "Error") if random.random() < 0.15 else jobs
+        expected = dict(jobs.order_by("-pk").values_list("pk", "status"))
+        held, changed = sorted(pk for pk in expected if expected[pk] == "held"), []
+        limit = random.choice([1, 4, 100])
+
+        assert scans.newest_ids(jobs, limit) == [*expected][:limit]
+        assert scans.scan(jobs, None, scans.EVERYWHERE).ids == [*expected]
+        with candidates.through_indexes(jobs) as indexed:
+            assert indexed.count() == len(expected)
+        assert jobs.dry_run().run_again().changed == [*expected.values()].count("done")
+        with transaction.atomic():
+            shaped = random.choice(
+                [jobs, jobs.reverse(), jobs.distinct(), jobs.select_for_update(), jobs.values("args")]
+            )
+            assert shaped.unhold(changed.append) == (len(held), 0, len(expected) - len(held), 0, 0)
+            assert [pk for batch in changed for pk in sorted(batch)] == held
+            transaction.set_rollback(True)
+
+
+def test_a_job_that_finishes_between_two_indexes_is_found_once(monkeypatch):
+    job, read = make_job(), done_jobs.ids_beyond
+
+    def finish_first(*arguments, **options):
+        Job.objects.update(status="done", finished_at=NOON)
+        return read(*arguments, **options)
+
+    monkeypatch.setattr(done_jobs, "ids_beyond", finish_first)
+
+    assert candidates.Candidates.of(Job.objects.filter(task_path=job.task_path)).after(None, 9) == [job.pk]
+
+
+@pytest.mark.parametrize("status", [{}, {"status": "held"}])
+def test_a_job_that_stops_matching_before_its_batch_is_left_alone(status):
+    make_jobs(3, "done")
+    last = Job.objects.filter(pk=make_jobs(6, "held")[-1])
+
+    Job.objects.filter(priority=0, **status).unhold(lambda ids: last.update(priority=1))
+
+    assert Job.objects.get(status="held") == last.get()
+
+
+def test_copies_that_finish_during_the_action_are_not_repeated():
+    make_jobs(7, "done")
+    jobs = Job.objects.filter(task_path=Job.objects.first().task_path)
+
+    assert jobs.run_again(lambda ids: Job.objects.update(status="done", finished_at=NOON)).changed == 7
+
+
+def failing_large_reads(statement):
+    def wrapper(execute, sql, *rest):
+        return run_sql(statement) if "pgqueue_position" in sql or "pgqueue_count" in sql else execute(sql, *rest)
+
+    return connection.execute_wrapper(wrapper)
+
+
+@pytest.mark.system
+def test_an_action_takes_small_steps_if_large_ones_exceed_the_statement_timeout():
+    make_jobs(20, "done")
+    jobs = Job.objects.filter(task_path=make_job("held").task_path)
+    run_sql("SET LOCAL statement_timeout = '1s'")
+
+    with failing_large_reads("SELECT pg_sleep(60)"):
+        assert jobs.unhold() == (1, 0, 20, 0, 0)
+
+
+@pytest.mark.parametrize("timeout", ["0", "1h"])
+def test_cancelling_a_statement_still_stops_the_action(timeout):
+    run_sql(f"SET LOCAL statement_timeout = '{timeout}'")
+
+    with (
+        failing_large_reads("SELECT pg_cancel_backend(pg_backend_pid()), pg_sleep(60)"),
+        pytest.raises(OperationalError),
+    ):
+        Job.objects.filter(status="held").unhold()
+
+
+def test_a_job_is_found_by_its_key_without_reading_the_backlog():
+    reminder = Job.objects.filter(task_path="shop.a", job_key="booking:1")
+
+    assert candidates.Candidates.of(reminder.filter(status__in=["pending", "held"])) is None
+    assert candidates.Candidates.of(reminder) is not None
+
+
+def test_a_filtered_query_can_be_pickled():
+    job = make_job("failed")
+    new_attempt(job).save()
+    jobs = Job.objects.all()
+
+    jobs.query = pickle.loads(
+        pickle.dumps(with_last_error(jobs.filter(has_id([job.pk])), "error_class", "OSError").query)
+    )
+
+    assert jobs.requeue().changed == 1

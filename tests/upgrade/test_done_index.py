@@ -1,0 +1,52 @@
+"""Migration 0044 builds an index on the largest table, so everything must work without it."""
+
+import pytest
+from django.core.management import call_command
+from django.db import OperationalError, connection
+
+from django_pgqueue.db import done_jobs
+from django_pgqueue.models import Job
+from django_pgqueue.testing import run_jobs
+from tests.support.admin_pages import LIST, shown_ids
+from tests.support.app.tasks import nothing
+from tests.support.helpers import InThread, actor, run_sql, sql, wait_until
+
+pytestmark = [pytest.mark.system, pytest.mark.django_db(transaction=True)]
+
+WAITING_BUILD_SQL = """
+SELECT pid FROM pg_stat_progress_create_index WHERE current_locker_pid = %s
+"""
+
+
+def test_jobs_run_and_are_found_before_during_and_after_an_interrupted_build(admin, capsys):
+    ids = []
+
+    def migrate(*target):
+        call_command("migrate", "django_pgqueue", *target, verbosity=0)
+
+    def use_the_queue(*, is_indexed):
+        ids.insert(0, int(nothing.enqueue().id))
+        assert Job.objects.for_task(nothing).move(priority=1) == (1, 0, len(ids) - 1, 0, 0)
+        run_jobs()
+        capsys.readouterr()
+        call_command("pgqueue", "list", "--task", "nothing", "--queue", "default,mistyped")
+        assert [int(line.split()[0]) for line in capsys.readouterr().out.splitlines()] == ids
+        assert shown_ids(admin.get(LIST, {"q": "nothing"})) == ids
+        assert done_jobs.is_indexed(connection) == is_indexed
+
+    migrate("0043")
+    try:
+        use_the_queue(is_indexed=False)
+        with actor() as backup:
+            sql(backup, "BEGIN ISOLATION LEVEL REPEATABLE READ")
+            [(backup_pid,)] = sql(backup, "SELECT pg_backend_pid()")
+            build = InThread(migrate)
+            [(pid,)] = wait_until(lambda: run_sql(WAITING_BUILD_SQL, [backup_pid]), "the build")
+            use_the_queue(is_indexed=False)
+            run_sql("SELECT pg_cancel_backend(%s)", [pid])
+            with pytest.raises(OperationalError):
+                build.result()
+        use_the_queue(is_indexed=False)
+    finally:
+        migrate()
+    use_the_queue(is_indexed=True)
