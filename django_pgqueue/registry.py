@@ -16,6 +16,7 @@ A path of the form ``prefix:name`` imports nothing. It belongs to the app whose 
 """
 
 import ast
+import inspect
 import logging
 import sys
 import traceback
@@ -26,7 +27,7 @@ from importlib import import_module
 from importlib.util import resolve_name
 from pathlib import Path
 from types import FunctionType
-from typing import Protocol, cast
+from typing import Any, Protocol, cast
 
 from django.apps import AppConfig, apps
 from django.core.signals import setting_changed
@@ -40,6 +41,7 @@ from .core.outcomes import ErrorRecord
 from .exceptions import Interruption, PgQueueError
 
 NATIVE_PREFIX = "native:"  # In a filter, this excludes the tasks of the same name that a `TaskSource` provides.
+HIDDEN_TEXT = "is hidden by a decorator above @task or @schedule. Move that decorator below @task."
 
 logger = logging.getLogger("django_pgqueue")
 
@@ -136,10 +138,19 @@ def _is_interruption(error: BaseException) -> bool:
 def _explain_not_a_task(candidate: object) -> str:
     if candidate is None:
         return "does not exist: its module has no such task."
+    if isinstance(_unwrapped(candidate), Task):
+        return HIDDEN_TEXT
     kind = type(candidate)
     found = "plain function" if kind is FunctionType else f"{kind.__name__} of {kind.__module__}"
     framework = Task.__module__.rpartition(".")[0]
     return f"is a {found}. Decorate the function with @task of {framework} or of django_pgqueue."
+
+
+def _unwrapped(candidate: Any) -> object:
+    """Return what the decorators of *candidate* wrap, as far as they tell, and stop at a task."""
+    with suppress(Exception):  # Its attributes are project code.
+        return inspect.unwrap(candidate, stop=lambda each: isinstance(each, Task))
+    return candidate
 
 
 def _is_in_installed_app(module_name: str) -> bool:
@@ -182,9 +193,25 @@ def check_reachable(task: Task) -> None:
     try:
         known = find(task.module_path)
     except UnknownTask as error:
-        raise InvalidTask(f"No worker could run this task: {error}{_unreachable_hint(task.module_path)}") from error
+        reason = (
+            f"{task.module_path!r} {HIDDEN_TEXT}"
+            if _is_hidden(task)
+            else f"{error}{_unreachable_hint(task.module_path)}"
+        )
+        raise InvalidTask(f"No worker could run this task: {reason}") from error
     if known.func is not task.func:
         raise InvalidTask(f"No worker could run this task: {task.module_path!r} now refers to a different task.")
+
+
+def _is_hidden(task: Task) -> bool:
+    """Return whether a decorator has put something at the path of *task* that is neither a task nor its function."""
+    module_name, _, name = task.module_path.rpartition(".")
+    found = getattr(sys.modules.get(module_name), name, None)
+    if isinstance(found, Task) or not callable(found):
+        return False
+    # Another queue's task is an object, and may have the function that @task was given later.
+    inner = _unwrapped(found)
+    return isinstance(inner, Task) or (isinstance(inner, FunctionType) and inner is not _unwrapped(task.func))
 
 
 def _unreachable_hint(task_path: str) -> str:
@@ -334,12 +361,21 @@ def _project_apps() -> list[AppConfig]:
 
 
 def _likely_modules(config: AppConfig) -> Iterator[tuple[str, Path]]:
-    """Yield the app's top-level modules and those below its ``tasks``. Reading all would slow down every command."""
+    """Yield the app's top-level modules and its ``tasks`` at any depth. Reading all would slow down every command."""
     root = Path(config.path)
-    for path in sorted([*root.glob("*.py"), *root.glob("tasks/**/*.py")]):
+    for path in sorted({*root.glob("*.py"), *_task_files(root, {Path(each.path) for each in apps.get_app_configs()})}):
         parts = [part for part in path.relative_to(root).with_suffix("").parts if part != "__init__"]
         if parts != ["tasks"] and not any(part in ("tests", "conftest") or part.startswith("test_") for part in parts):
             yield ".".join([config.name, *parts]), path
+
+
+def _task_files(folder: Path, app_folders: set[Path]) -> Iterator[Path]:
+    """Yield the files of the ``tasks`` modules and packages in *folder* and its subpackages, except in other apps."""
+    yield from (*folder.glob("tasks.py"), *folder.glob("tasks/**/*.py"))
+    for package in {path.parent for name in ("__init__.py", "tasks.py") for path in folder.glob(f"*/{name}")}:
+        is_app = package in app_folders or (package / "apps.py").exists()
+        if package.name.isidentifier() and not (is_app or package.is_symlink()):
+            yield from _task_files(package, app_folders)
 
 
 def _uses_schedule(path: Path) -> bool:

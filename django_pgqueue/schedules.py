@@ -23,7 +23,7 @@ from django.utils.translation import get_language, pgettext_lazy
 from django.utils.translation import gettext_lazy as _
 
 from . import registry
-from .compat import Task
+from .compat import InvalidTask, Task
 from .core import cron, hints
 from .core.annotations import expects_date
 from .core.backends import backend_hint
@@ -275,6 +275,19 @@ class Declared(NamedTuple):
 
 declared: dict[str, Declared] = {}  # by name, from the modules that this process has imported
 declared_outside_tasks: set[str] = set()  # names that a worker might not find; see `worker.early_fork`
+
+
+def runnable_definitions(backend: str, max_attempts: int) -> tuple[dict[str, dict[str, Any]], dict[str, InvalidTask]]:
+    """Return the stored form of the schedules declared for *backend*, and why workers leave out the others, by name."""
+    definitions, errors = {}, {}
+    for each in [each for each in declared.values() if each.task.backend == backend]:
+        try:
+            registry.check_reachable(each.task)
+        except InvalidTask as error:
+            errors[each.name] = error
+        else:
+            definitions[each.name] = each.definition(max_attempts)
+    return definitions, errors
 
 
 @hints.naming_our_options

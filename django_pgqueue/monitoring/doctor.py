@@ -44,7 +44,10 @@ from django_pgqueue.problems.problem import Problem, Severity, incomplete_check,
 from django_pgqueue.problems.scope import serves
 from django_pgqueue.schedules import FIRST_TICK, Timing
 
+from . import declared_schedules
+
 CHECK_TAG = "pgqueue_doctor"  # system checks with this tag add their findings
+TASKS_TAG = "pgqueue_doctor_tasks"  # Those of a task source that ``--tasks`` runs too, with only_tasks=True.
 MANY_DEAD_ROWS = 10_000  # below this, old snapshots are not reported
 OLD_SNAPSHOT_SECONDS = 300.0
 CLOCK_SKEW_SECONDS = 2.0
@@ -111,6 +114,7 @@ def examine_tasks(alias: str) -> list[Problem]:
     found = [_unimportable_tasks(name, error) for name, error in registry.import_errors().items()]
     found += filter(None, [*map(_incompatibility, calls), *map(_incompatibility, schedules)])
     found += _unreadable_timings(schedules)
+    found += declared_schedules.left_out(alias)
     if sum(call.jobs for call in calls) >= diagnostics.SCANNED_CALLS:
         found.append(incomplete_check(["calls that the current code cannot run"]))
     return found
@@ -474,13 +478,18 @@ def _psycopg2_code() -> Iterator[Problem]:
         )
 
 
-def _tagged_checks(alias: str) -> Iterator[Problem]:
+def examine_sources(alias: str) -> list[Problem]:
+    """Return what the checks of task sources add to `examine_tasks`. `examine` runs them with all others."""
+    return list(_tagged_checks(alias, TASKS_TAG, only_tasks=True))
+
+
+def _tagged_checks(alias: str, tag: str = CHECK_TAG, **options: bool) -> Iterator[Problem]:
     """Yield a problem for each message of the tagged checks. A check that raises doesn't affect the others."""
     registered = check_registry.get_checks(include_deployment_checks=True)
-    tagged = [check for check in registered if CHECK_TAG in check.tags]
+    tagged = [check for check in registered if tag in check.tags]
     for check in sorted(tagged, key=_check_name):
         try:
-            messages = check(app_configs=None, databases=[alias])
+            messages = check(app_configs=None, databases=[alias], **options)
             problems = [_as_problem(message) for message in messages if not message.is_silenced()]
         except Exception as error:
             text = f"The check {_check_name(check)} raised {type(error).__name__}: {error}"

@@ -15,7 +15,7 @@ from django.db import connection
 
 from django_pgqueue.contrib.celery.checks import TESTED_VERSIONS, check_settings
 from django_pgqueue.contrib.celery.conf import ignored_broker_setting
-from django_pgqueue.monitoring.doctor import examine
+from django_pgqueue.monitoring.doctor import examine, examine_sources
 from tests.support.documents import ROOT
 from tests.support.helpers import backend, enqueue, run_sql
 from tests.support.roles import worker_role as worker_role
@@ -200,7 +200,14 @@ def test_doctor_names_bootsteps_that_create_something_or_belong_to_the_consumer(
 def test_beat_entries_are_not_examined_while_celery_beat_runs_them(app, changes):
     app.conf.update(changes, beat_schedule={"fast": {"task": "mail.send", "schedule": 0.1}})
 
-    assert (check_settings(), differences("W004")) == ([], "")
+    assert (check_settings(), differences("W004"), examine_sources("default")) == ([], "", [])
+
+
+def test_checking_only_the_tasks_reports_the_beat_entries_that_do_not_run(app):
+    entry = {"task": f"{TASKS}.add", "args": [1, 2], "schedule": 60}
+    app.conf.beat_schedule = {"fine": entry, "fast": entry | {"schedule": 0.1}, "gone": entry | {"task": "mail.gone"}}
+
+    assert [problem.text.split()[3] for problem in examine_sources("default")] == ["'fast'", "'gone'"]
 
 
 @pytest.mark.parametrize("attributes", [{"queue": "email"}, {"acks_on_failure_or_timeout": False}, {"run": print}])

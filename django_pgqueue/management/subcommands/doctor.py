@@ -4,7 +4,7 @@ from typing import Any
 
 from django_pgqueue.core import masking
 from django_pgqueue.core.text import escape_line
-from django_pgqueue.monitoring.doctor import examine, examine_tasks
+from django_pgqueue.monitoring.doctor import examine, examine_sources, examine_tasks
 from django_pgqueue.problems.problem import Problem, Severity
 from django_pgqueue.worker import private_names
 
@@ -19,12 +19,14 @@ def add_subcommands(subparsers: Any) -> None:
         "diagnose current and potential problems",
         "Checks jobs, workers and the database. Exits with status 1 on any error or warning.",
     )
-    parser.add_argument("--tasks", action="store_true", help="only check for jobs that the current code cannot run")
+    parser.add_argument(
+        "--tasks", action="store_true", help="only check for jobs and schedules that the current code cannot run"
+    )
 
 
 def doctor(command: Invocation) -> None:
     database = command.backend.database
-    found = examine_tasks(database) if command.options["tasks"] else examine(database)
+    found = examine_tasks(database) + examine_sources(database) if command.options["tasks"] else examine(database)
     if message := masking.incompatibility():
         remedy = "Upgrade django_pgqueue, or install an earlier version of Django."
         found.insert(0, Problem("incompatible_package", Severity.ERROR, message, remedy))

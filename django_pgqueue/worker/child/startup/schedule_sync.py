@@ -15,14 +15,14 @@ from typing import Any, NamedTuple
 import psycopg
 
 from django_pgqueue import registry
-from django_pgqueue.compat import InvalidTask, Task, task_backends
+from django_pgqueue.compat import Task, task_backends
 from django_pgqueue.core.conf import Options
 from django_pgqueue.db.base import is_row_error
 from django_pgqueue.db.batches import write_isolating_errors
 from django_pgqueue.db.client.connection import Session
 from django_pgqueue.db.declarations import check_storable, declare, named_after_tasks
 from django_pgqueue.registry import dormant_schedule_modules
-from django_pgqueue.schedules import declared
+from django_pgqueue.schedules import declared, runnable_definitions
 from django_pgqueue.worker.config import WorkerConfig
 from django_pgqueue.worker.threads import RestartingThread
 
@@ -139,16 +139,9 @@ def _warn_about_copies(backend: str) -> None:
 def definitions_of(backend: str) -> dict[str, dict[str, Any]]:
     """Return the stored form of the schedules that imported modules declare for *backend*, by name."""
     max_attempts = Options.parse(backend, task_backends[backend].options).max_attempts
-    definitions = {}
-    for schedule in declared.values():
-        if schedule.task.backend != backend:
-            continue
-        try:
-            registry.check_reachable(schedule.task)
-        except InvalidTask as error:
-            logger.error("The schedule %r does not run. %s", schedule.name, error)
-        else:
-            definitions[schedule.name] = schedule.definition(max_attempts)
+    definitions, errors = runnable_definitions(backend, max_attempts)
+    for name, error in errors.items():
+        logger.error("The schedule %r does not run. %s", name, error)
     return definitions
 
 

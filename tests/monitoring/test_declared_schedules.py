@@ -1,0 +1,106 @@
+"""No schedule in the code is left out without a report that names the remedy."""
+
+import sys
+from unittest import mock
+
+import pytest
+
+from django_pgqueue import registry, schedules
+from django_pgqueue.checks import check_schedules_are_imported
+from django_pgqueue.worker.child.startup.schedule_sync import definitions_of
+from tests.commands.conftest import pgqueue as pgqueue
+from tests.support.helpers import backend
+from tests.support.schedules import make_schedule
+
+pytestmark = pytest.mark.django_db
+
+MODULE = """
+from django.db import transaction
+from django_pgqueue import schedule, task
+
+def without_wraps(function):
+    return lambda: function()
+
+{above}
+@schedule("@daily", backend={backend!r})
+@task
+{below}
+def invoice():
+    pass
+"""
+
+
+def module(above="", below="", backend="default"):
+    return MODULE.format(above=above, below=below, backend=backend)
+
+
+@pytest.fixture
+def install(tmp_path, monkeypatch, settings):
+    """Return a function that installs the app "billing" with some files."""
+
+    def install(files, *other_apps):
+        for name, text in {"__init__.py": "", **files}.items():
+            (path := tmp_path / "billing" / name).parent.mkdir(parents=True, exist_ok=True)
+            path.write_text(text)
+        monkeypatch.syspath_prepend(tmp_path)
+        settings.INSTALLED_APPS = [*settings.INSTALLED_APPS, "billing", *other_apps]
+
+    registry.import_errors()
+    monkeypatch.setattr(schedules, "declared_outside_tasks", set())
+    with mock.patch.dict(schedules.declared, clear=True):
+        yield install
+    for name in [name for name in sys.modules if name.partition(".")[0] == "billing"]:
+        del sys.modules[name]
+
+
+@pytest.mark.parametrize("flags", [(), ("--tasks",)])
+@pytest.mark.parametrize("above", ["@transaction.atomic", "@transaction.atomic\n@transaction.atomic", "@without_wraps"])
+def test_doctor_reports_a_decorator_above_the_schedule(install, pgqueue, above, flags):
+    install({"tasks.py": module(above)})
+
+    output = pgqueue("doctor", *flags, code=1)
+
+    assert "'billing.tasks.invoice' is declared in code but does not run" in output
+    assert "Move that decorator below @task." in output and "Decorate" not in output
+    assert definitions_of("default") == {}
+
+
+@pytest.mark.parametrize(("place", "code"), [("below", 0), ("above", 1)])
+def test_the_remedy_works_also_for_a_second_backend(install, pgqueue, settings, place, code):
+    settings.TASKS = {**settings.TASKS, "second": backend()}
+    install({"tasks.py": module(backend="second", **{place: "@transaction.atomic"})})
+    make_schedule(name="billing.tasks.invoice", fingerprint=None, is_enabled=False)  # of the first backend
+
+    pgqueue("doctor", "--tasks", code=code)
+
+    assert bool(definitions_of("second")) == (code == 0)
+
+
+@pytest.mark.parametrize(("fingerprint", "code"), [(None, 1), ("of an earlier deploy", 0)])
+def test_doctor_reports_a_name_that_a_stored_schedule_has(install, pgqueue, fingerprint, code):
+    install({"tasks.py": module()})
+    make_schedule(name="billing.tasks.invoice", fingerprint=fingerprint, is_enabled=False)
+
+    assert ("has its name" in pgqueue("doctor", "--tasks", code=code)) == bool(code)
+
+
+def test_doctor_reports_only_the_schedule_that_the_database_cannot_store(install, pgqueue):
+    install({"tasks.py": module()})
+    registry.import_errors()
+    schedules.declared["long"] = schedules.declared["billing.tasks.invoice"]._replace(name="long", missed="x" * 999)
+
+    output = pgqueue("doctor", "--tasks", code=1)
+
+    assert "'long'" in output and "cannot store" in output and "invoice" not in output
+
+
+def test_the_check_finds_the_tasks_of_subpackages(install):
+    dormant = ["a/tasks.py", "b/c/tasks.py", "b/tasks/late.py"]
+    others = ["imported/tasks.py", "installed/tasks.py", "optional/tasks.py", "tests/tasks.py", "old-copy/tasks.py"]
+    empty = ["b/__init__.py", "optional/apps.py", "installed/__init__.py"]
+    files = dict.fromkeys(dormant + others, module()) | dict.fromkeys(empty, "")
+    install(files | {"tasks.py": "from .imported import tasks"}, "billing.installed")
+
+    named = [each.msg.split()[3] for each in check_schedules_are_imported() if "billing" in each.msg]
+
+    assert named == ["billing.a.tasks", "billing.b.c.tasks", "billing.b.tasks.late"]
