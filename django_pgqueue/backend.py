@@ -101,6 +101,7 @@ class PgQueueBackend(ConfiguredBackend):
             raise InvalidTaskOption(
                 f"A task's path may have at most {MAX_TASK_PATH_LENGTH} characters: {task.module_path:.80}…"
             )
+        registry.note_definition(task)
 
     @alters_data
     @closing_during_setup

@@ -28,6 +28,7 @@ from importlib.util import resolve_name
 from pathlib import Path
 from types import FunctionType
 from typing import Any, Protocol, cast
+from weakref import WeakKeyDictionary
 
 from django.apps import AppConfig, apps
 from django.core.signals import setting_changed
@@ -49,6 +50,8 @@ logger = logging.getLogger("django_pgqueue")
 OTHER_QUEUES = {"celery", "django_rq", "dramatiq", "huey", "procrastinate", "rq"}
 
 _found: dict[str, Task] = {}
+# The ``__spec__`` that its module had when a function became a task. Reloading a module replaces that.
+_defining_specs: WeakKeyDictionary[object, object] = WeakKeyDictionary()
 
 
 class UnknownTask(PgQueueError):
@@ -190,6 +193,8 @@ def check_reachable(task: Task) -> None:
     prefix, is_prefixed, _ = task.module_path.partition(":")
     if is_prefixed and prefix in _sources():  # a source may enqueue tasks that only workers have loaded
         return
+    if known is not None and _predates_reload(known):
+        _found.pop(task.module_path, None)
     try:
         known = find(task.module_path)
     except UnknownTask as error:
@@ -199,8 +204,22 @@ def check_reachable(task: Task) -> None:
             else f"{error}{_unreachable_hint(task.module_path)}"
         )
         raise InvalidTask(f"No worker could run this task: {reason}") from error
-    if known.func is not task.func:
+    if known.func is not task.func and not _predates_reload(task):
         raise InvalidTask(f"No worker could run this task: {task.module_path!r} now refers to a different task.")
+
+
+def note_definition(task: Task) -> None:
+    """Call this for each new *task*, so that it can still be enqueued after a shell has reloaded its module."""
+    with suppress(TypeError):  # A proxy may pose as a function, but allow no weak reference.
+        _defining_specs.setdefault(task.func, _current_spec(task))
+
+
+def _predates_reload(task: Task) -> bool:
+    return task.func in _defining_specs and _defining_specs[task.func] is not _current_spec(task)
+
+
+def _current_spec(task: Task) -> object:
+    return getattr(sys.modules.get(task.func.__module__), "__spec__", None)
 
 
 def _is_hidden(task: Task) -> bool:

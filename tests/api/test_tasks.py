@@ -1,9 +1,11 @@
 """Defining and calling tasks: the decorator, using(), and Django's other backends."""
 
 import functools
+import importlib
 import inspect
 import pickle
 import re
+import sys
 from dataclasses import replace
 from datetime import UTC, date, datetime, timedelta, timezone
 
@@ -11,11 +13,12 @@ import django
 import pytest
 from asgiref.sync import async_to_sync
 
-from django_pgqueue import Context, Fail, Retry, Task, task
+from django_pgqueue import Context, Fail, Retry, Task, registry, task
 from django_pgqueue.compat import InvalidTask, TaskContext, TaskResultStatus
 from django_pgqueue.core.backoff import default_delay
 from django_pgqueue.models import Job
 from django_pgqueue.testing import run_jobs
+from tests.support import app
 from tests.support.app import tasks
 from tests.support.app.models import Mark
 from tests.support.helpers import name_of
@@ -178,6 +181,27 @@ def test_unreachable_task_is_rejected_at_enqueue(db):
             unreachable.enqueue_many([[]])
 
     assert not Job.objects.exists()
+
+
+@pytest.mark.parametrize("is_used_before", [True, False])
+def test_tasks_from_before_and_after_a_reload_can_be_enqueued(db, tmp_path, monkeypatch, is_used_before):
+    (tmp_path / "edited.py").write_text("from django_pgqueue import task\n@task\ndef greet(): return 'hello'")
+    monkeypatch.setattr(app, "__path__", [*app.__path__, str(tmp_path)])
+    monkeypatch.setattr(registry, "_found", {})
+    module = importlib.import_module(f"{app.__name__}.edited")
+    versions = [module.greet]
+    try:
+        if is_used_before:
+            module.greet.enqueue()
+        for _ in range(2):
+            versions.append(importlib.reload(module).greet)
+            for each in reversed(versions):
+                each.using(priority=1).enqueue()
+        run_jobs()
+    finally:
+        del sys.modules[module.__name__]
+
+    assert Job.objects.filter(return_value="hello").count() == 5 + is_used_before
 
 
 def test_shadowed_task_is_rejected_at_enqueue(db):
