@@ -7,6 +7,7 @@ from django.apps import AppConfig, apps
 from django.db.models.signals import post_migrate
 from django.utils.translation import gettext_lazy as _
 
+from .core.loggers import let_extra_replace_attributes
 from .execution import startup
 from .query_caches import exclude_from_cachalot
 
@@ -42,6 +43,7 @@ class PgQueueConfig(AppConfig):
         for name in EARLY_IMPORTS:
             import_module(name, self.name)
         load_framework()
+        let_extra_replace_attributes()
         post_migrate.connect(_repair, sender=self)
         self._call_when_all_are_ready(_finish_setup)
 

@@ -1,5 +1,5 @@
 """
-Keep a library's logging configuration from silencing failed jobs.
+Keep the logging configuration of a library or the project from silencing failed jobs.
 
 By default, ``dictConfig()`` and ``fileConfig()`` disable every existing logger that they don't name, and any code may
 import a library that calls them. So a worker remembers which loggers were disabled before, and enables all others again
@@ -9,8 +9,11 @@ before it reports a job (see `worker.logs`). In any process, the package does th
 import logging
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import Any
 
 from django_pgqueue.compat import FRAMEWORK_LOGGER
+
+_EXTRA_POSITION = 8  # among the arguments that ``logging`` passes to ``Logger.makeRecord()``
 
 
 class EnabledLoggers:
@@ -41,3 +44,24 @@ def keeping_loggers_enabled() -> Iterator[None]:
         yield
     finally:
         loggers.restore()
+
+
+def let_extra_replace_attributes() -> None:
+    """
+    Let ``extra`` replace an attribute, such as ``job_id``, that the project's record factory has set.
+
+    Python would raise ``KeyError`` in the code that is logging. This changes only the package's own logger.
+    """
+    logger = logging.getLogger("django_pgqueue")
+
+    def make_record(*args: Any, **kwargs: Any) -> logging.LogRecord:
+        try:
+            return type(logger).makeRecord(logger, *args, **kwargs)
+        except KeyError:
+            if len(args) <= _EXTRA_POSITION or not (extra := args[_EXTRA_POSITION]):
+                raise
+        record = type(logger).makeRecord(logger, *args[:_EXTRA_POSITION], None, *args[_EXTRA_POSITION + 1 :], **kwargs)
+        vars(record).update(extra)
+        return record
+
+    logger.makeRecord = make_record  # type: ignore[method-assign]

@@ -11,6 +11,7 @@ from unittest.mock import patch
 
 import pytest
 
+from django_pgqueue.testing import run_jobs
 from django_pgqueue.worker import threads
 from django_pgqueue.worker.child.startup.schedule_sync import ScheduleSync
 from django_pgqueue.worker.child.supervisor_link import CommandReader
@@ -317,3 +318,22 @@ def test_a_record_is_written_once_although_the_root_logger_has_got_a_handler(cap
         logger.removeHandler(default)
         logger.error("text", extra={"tenant": "acme"})
         assert capsys.readouterr().err.count("text") == 1
+
+
+@pytest.mark.django_db
+@pytest.mark.parametrize("name", ["job_id", "task_path", "queue_name", "attempt"])
+def test_a_record_factory_may_set_the_attributes_that_describe_a_job(monkeypatch, caplog, name):
+    def factory(*args, **kwargs):
+        record = logging.LogRecord(*args, **kwargs)
+        vars(record).update({name: "-", "request_id": 7})
+        return record
+
+    monkeypatch.setattr(logging, "_logRecordFactory", factory)
+    result = tasks.add.using(max_attempts=1).enqueue(1, "a")
+
+    run_jobs()
+
+    [record] = [each for each in caplog.records if "failed permanently" in each.message]
+    assert (record.job_id, record.request_id) == (int(result.id), 7) and getattr(record, name) != "-"
+    with pytest.raises(KeyError):
+        logging.getLogger("shop").error("Other loggers are unchanged.", extra={name: 1})
