@@ -28,6 +28,7 @@ The exceptions that this package raises or records.
     Unavailable              likewise, and pauses the queue
     Hold                     likewise, raised by `once`
     Expire                   likewise, raised by a task source
+    RetryForCause            a `Retry`, raised by a task source
     SnoozedByQuota           a `Snooze`, raised by `Quota`
     Unroutable               a `Fail`: no broker queue accepts a message
 
@@ -159,6 +160,10 @@ class Retry(Exception):
     def __init__(self, delay: float | timedelta | str | datetime | None = None, reason: str = "") -> None:
         super().__init__(reason or "the task asked to be retried")
         self.delay = delay
+
+
+class RetryForCause(Retry):
+    """For task sources: a `Retry` whose attempt is recorded with its ``__cause__``, the task's own exception."""
 
 
 class Snooze(Exception):

@@ -31,6 +31,7 @@ from django_pgqueue.exceptions import (
     Hold,
     Interruption,
     Retry,
+    RetryForCause,
     Snooze,
     SnoozedByQuota,
     TaskTimeout,
@@ -339,7 +340,8 @@ def outcome_for_error(
         return Expired(job.claim)
     if isinstance(error, Snooze) and job.snoozes < MAX_SNOOZES:
         return Snoozed(job.claim, _snooze_seconds(job, error))
-    record = ErrorRecord.of(error) if error is group else _record_of_member(error, group)
+    recorded = error.__cause__ if isinstance(error, RetryForCause) and error.__cause__ is not None else error
+    record = ErrorRecord.of(recorded) if error is group else _record_of_member(recorded, group)
     if mistake := _delay_mistake(error):
         record = replace(record, message=errors.truncate(f"{record.message}. {mistake}", MAX_MESSAGE_CHARS))
     if isinstance(error, Hold):

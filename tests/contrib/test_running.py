@@ -99,6 +99,26 @@ def test_a_retry_after_an_error_is_a_failed_attempt():
     assert "ConnectionError: down" in job_of(result).failed_attempts.get().traceback
 
 
+class Declined(ConnectionError):
+    """It can't be unpickled, because it doesn't pass its arguments on."""
+
+    def __init__(self, code, text):
+        super().__init__(f"{code} {text}")
+
+
+@pytest.mark.parametrize("error_class", [PermissionError, Declined])
+def test_retries_and_the_last_attempt_are_recorded_as_one_cause(define, error_class):
+    def pay():
+        raise error_class(402, "no funds")
+
+    result = define(pay, autoretry_for=[OSError], max_retries=2, default_retry_delay=0).delay()
+
+    run_jobs()
+
+    recorded = list(job_of(result).failed_attempts.values_list("error_class", "message", "fingerprint"))
+    assert recorded == [recorded[0]] * 3 and recorded[0][0].endswith(error_class.__name__)
+
+
 def errors_in(caplog):
     return [record.name for record in caplog.records if record.levelno >= logging.ERROR]
 

@@ -25,12 +25,14 @@ import celery
 from celery import exceptions, signals, states
 from celery.app import trace
 from celery.app.task import Context as RequestContext
+from celery.utils.serialization import get_pickleable_exception
 from celery.worker.request import Request
 from celery.worker.state import task_ready
 from django import db
 from django.core.exceptions import SynchronousOnlyOperation
 
 from django_pgqueue import Cancel, Context, Fail, Retry, Snooze, call_with_soft_timeout, sources
+from django_pgqueue import exceptions as pgqueue_exceptions  # A running process of 0.11.0 lacks newer names.
 from django_pgqueue.exceptions import Expire
 
 from . import beat, jobs, publishing, reporting, revocation
@@ -253,7 +255,7 @@ class Attempt:
     def _retry(self, retry: Message, request: exceptions.Retry) -> NoReturn:
         if request.exc is None or self._is_expected(request.exc):
             raise Snooze(retry.eta or 0, str(request))
-        raise Retry(retry.eta or 0, str(request)) from request.exc
+        raise pgqueue_exceptions.RetryForCause(retry.eta or 0, str(request)) from _original_error(request)
 
     def _is_expected(self, error: BaseException) -> bool:
         return bool(self.task.throws) and isinstance(error, self.task.throws)
@@ -299,6 +301,16 @@ class Attempt:
 def _tracer(task: celery.Task, hostname: str) -> Callable[..., Any]:
     """Build it once, as Celery's worker does. Sentry replaces ``trace.build_tracer``, so look it up here."""
     return trace.build_tracer(task.name, task, hostname=hostname, app=task.app)
+
+
+def _original_error(request: exceptions.Retry) -> BaseException | None:
+    """Return the exception for which the task retries. Celery replaces one that can't be pickled with a copy."""
+    given, handled = request.exc, request.__context__
+    if handled is not None and getattr(given, "__traceback__", None) is None:
+        copy = get_pickleable_exception(handled)
+        if copy is not handled and type(copy) is type(given):
+            return handled
+    return given
 
 
 def _is_in_future(moment: datetime) -> bool:
