@@ -226,11 +226,9 @@ def _is_hidden(task: Task) -> bool:
     """Return whether a decorator has put something at the path of *task* that is neither a task nor its function."""
     module_name, _, name = task.module_path.rpartition(".")
     found = getattr(sys.modules.get(module_name), name, None)
-    if isinstance(found, Task) or not callable(found):
+    if found is None or isinstance(found, Task) or type(found).__module__.partition(".")[0] in OTHER_QUEUES:
         return False
-    # Another queue's task is an object, and may have the function that @task was given later.
-    inner = _unwrapped(found)
-    return isinstance(inner, Task) or (isinstance(inner, FunctionType) and inner is not _unwrapped(task.func))
+    return _unwrapped(found) is not _unwrapped(task.func)
 
 
 def _unreachable_hint(task_path: str) -> str:

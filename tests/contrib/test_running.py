@@ -108,7 +108,7 @@ class Declined(ConnectionError):
 
 @pytest.mark.parametrize("error_class", [PermissionError, Declined])
 def test_retries_and_the_last_attempt_are_recorded_as_one_cause(define, error_class):
-    def pay():
+    def pay(self):
         raise error_class(402, "no funds")
 
     result = define(pay, autoretry_for=[OSError], max_retries=2, default_retry_delay=0).delay()

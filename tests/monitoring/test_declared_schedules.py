@@ -54,7 +54,7 @@ def install(tmp_path, monkeypatch, settings):
 
 
 @pytest.mark.parametrize("flags", [(), ("--tasks",)])
-@pytest.mark.parametrize("above", ["@transaction.atomic", "@transaction.atomic\n@transaction.atomic", "@without_wraps"])
+@pytest.mark.parametrize("above", ["@transaction.atomic", "@transaction.atomic()", "@without_wraps"])
 def test_doctor_reports_a_decorator_above_the_schedule(install, pgqueue, above, flags):
     install({"tasks.py": module(above)})
 
