@@ -79,7 +79,7 @@ _NON_DATA_CLASSES = frozenset(
 # The subset that indicates an error in the SQL itself.
 _PROGRAMMING_CLASSES = frozenset({"0A", "2D", "3F", "42"})
 
-_TRANSACTION_CONTROL = ("SET TRANSACTION", "SAVEPOINT", "RELEASE SAVEPOINT", "ROLLBACK")
+_TRANSACTION_CONTROL = ("SET TRANSACTION", "SET CONSTRAINTS", "SAVEPOINT", "RELEASE SAVEPOINT", "ROLLBACK")
 
 ERRORS = (django.db.Error, psycopg.Error)
 

@@ -15,7 +15,7 @@ from .base import ERRORS, Connection, execute, fetch, is_row_error
 Item = TypeVar("Item")
 
 # Deferred constraints and triggers are checked immediately. At COMMIT, their error would roll back all other rows.
-SAVEPOINT_SQL = "SAVEPOINT pgqueue_batch; SET CONSTRAINTS ALL IMMEDIATE"
+IMMEDIATE_SQL = "SET CONSTRAINTS ALL IMMEDIATE"
 
 
 class Refused(NamedTuple):
@@ -56,7 +56,8 @@ def write_isolating_errors(
 @contextmanager
 def savepoint(connection: Connection) -> Iterator[None]:
     """Run the block in a savepoint of the open transaction."""
-    execute(connection, SAVEPOINT_SQL)
+    execute(connection, "SAVEPOINT pgqueue_batch")  # Alone, or Pgpool-II sends it to fewer servers than the RELEASE.
+    execute(connection, IMMEDIATE_SQL)
     try:
         yield
     except BaseException:

@@ -54,9 +54,17 @@ def start_statement(claim: Claim, metadata: Mapping[str, Any], is_last: bool, un
     return sql, {"metadata": dump_jsonb(metadata), "id": claim.job_id, "fence": fences([claim])[0]}
 
 
+# Fails on a standby, which may lack a claim only because it is behind.
+WRITABLE_SQL = "SELECT FROM django_pgqueue_job WHERE false FOR KEY SHARE"
+
+
 def is_held(connection: Connection, claim: Claim) -> bool:
+    """Return whether *claim* is still valid. Raise if a read-only server doesn't have it."""
     sql = f"SELECT id FROM django_pgqueue_job WHERE id = %(id)s AND {FENCE_OF_ONE}"
-    return bool(fetch(connection, sql, {"id": claim.job_id, "fence": fences([claim])[0]}))
+    if fetch(connection, sql, {"id": claim.job_id, "fence": fences([claim])[0]}):
+        return True
+    change(connection, WRITABLE_SQL, {})
+    return False
 
 
 # A process that lost a claim may hold a later claim on the same job, so the values are keyed by id and version.

@@ -29,6 +29,7 @@ from django_pgqueue.core.outcomes import Claim, Succeeded
 from django_pgqueue.db.base import is_session_in_transaction, require_postgresql, run_unwrapped
 from django_pgqueue.db.fence import FENCE_OF_ONE, fences
 from django_pgqueue.db.finalize import success_statement
+from django_pgqueue.db.running import WRITABLE_SQL
 from django_pgqueue.exceptions import ClaimLost, TransactionEnded
 
 from .connections import silent_failures
@@ -130,6 +131,7 @@ def _start(connection: BaseDatabaseWrapper, claim: Claim) -> _Start:
     sql = START_SQL if is_in_test(connection) else f"{ISOLATION_SQL}; {START_SQL}"
     *_, held = run_unwrapped(connection, sql, {"id": claim.job_id, "fence": fence})
     if not held:
+        run_unwrapped(connection, WRITABLE_SQL)
         raise ClaimLost
     return _Start(*held[0])
 

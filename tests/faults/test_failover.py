@@ -4,37 +4,15 @@ from collections import Counter
 from itertools import count
 from urllib.parse import quote
 
-import psycopg
 import pytest
-from private_postgres import give_to_server_user
 
 from django_pgqueue.models import Declaration, Job, JobAttempt
 from tests.support.app import failover_tasks as tasks
 from tests.support.app.models import Mark
-from tests.support.helpers import backend, database_alias, sql, wait_until
-from tests.support.servers import servers
+from tests.support.helpers import backend, database_alias, wait_until
+from tests.support.servers import ask, configure, follow, servers
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.slow]
-
-
-def ask(server, statement):
-    with psycopg.connect(server.url, autocommit=True) as connection:
-        return sql(connection, statement)
-
-
-def configure(server, name, value):
-    ask(server, f"ALTER SYSTEM SET {name} = '{value}'")
-    ask(server, "SELECT pg_reload_conf()")
-    wait_until(lambda: ask(server, f"SHOW {name}") == [(value,)], f"{name} to be reloaded")
-
-
-def follow(standby, primary):
-    """Start the stopped server *standby* as a standby of *primary*."""
-    (standby.data / "standby.signal").touch()
-    give_to_server_user(standby.data / "standby.signal")
-    standby.start()
-    configure(standby, "primary_conninfo", f"host={primary.sockets} user=postgres")
-    wait_until(lambda: ask(primary, "SELECT 1 FROM pg_stat_replication WHERE state = 'streaming'"), "replication")
 
 
 class Cluster:

@@ -5,7 +5,7 @@ import shutil
 import signal
 import subprocess
 import tempfile
-from contextlib import closing, suppress
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
 import psycopg
@@ -18,9 +18,11 @@ from django_pgqueue.execution import query_cancel
 from django_pgqueue.models import Job
 from django_pgqueue.worker.maintenance import left_sessions
 from django_pgqueue.worker.maintenance.session import MaintenanceSession
+from tests.support.app.models import Mark
 from tests.support.app.worker_tasks import leave_mark, lock_and_fork
 from tests.support.helpers import claim_one, configured_alias, enqueue, run_sql, wait_until, worker_config
 from tests.support.probes import free_port
+from tests.support.servers import ask, follow, servers
 from tests.support.workers import barrier, wait_for_mark, wait_for_status
 
 pytestmark = [pytest.mark.pgpool, pytest.mark.extended, pytest.mark.django_db(transaction=True)]
@@ -28,9 +30,8 @@ pytestmark = [pytest.mark.pgpool, pytest.mark.extended, pytest.mark.django_db(tr
 CHILD, TASKS = "host:1:aaaaaaaa:2:bbbbbbbb", "pgqueue task bbbbbbbb"
 CONFIGURATION = """
 backend_clustering_mode = 'streaming_replication'
-backend_hostname0 = '{server.host}'
-backend_port0 = {server.port}
-sr_check_user = '{server.user}'
+{backends}
+sr_check_user = '{user}'
 listen_addresses = '127.0.0.1'
 port = {port}
 pcp_listen_addresses = '127.0.0.1'
@@ -45,13 +46,18 @@ num_init_children = 20
 
 
 class Pgpool:
-    def __init__(self, folder):
-        server, self.port = connection.connection.info, free_port()
-        self.url = f"postgres://{server.user}@127.0.0.1:{self.port}/{server.dbname}"
+    def __init__(self, folder, nodes, user, database):
+        """Each of the *nodes* is a host, a port and a weight for reads."""
+        self.port = free_port()
+        self.url = f"postgres://{user}@127.0.0.1:{self.port}/{database}"
+        backends = "\n".join(
+            f"backend_hostname{number} = '{host}'\nbackend_port{number} = {port}\nbackend_weight{number} = {weight}"
+            for number, (host, port, weight) in enumerate(nodes)
+        )
         self.log = folder / "log"
         (folder / "pcp").touch()
         (folder / "conf").write_text(
-            CONFIGURATION.format(server=server, port=self.port, pcp_port=free_port(), folder=folder)
+            CONFIGURATION.format(backends=backends, user=user, port=self.port, pcp_port=free_port(), folder=folder)
         )
         program = shutil.which("pgpool", path=f"{os.environ['PATH']}:/usr/sbin")
         assert program, "install Pgpool-II"
@@ -68,17 +74,24 @@ class Pgpool:
         return False
 
 
-@pytest.fixture
-def pgpool():
-    connection.ensure_connection()
+@contextmanager
+def running_pgpool(nodes, user="postgres", database="postgres"):
     with tempfile.TemporaryDirectory(prefix="pgqueue-pgpool-") as folder:  # The path of a socket must be short.
-        started = Pgpool(Path(folder))
+        started = Pgpool(Path(folder), nodes, user, database)
         try:
             wait_until(started.serves_requests, "Pgpool-II to start")
             yield started
         finally:
             started.process.send_signal(signal.SIGINT)
             started.process.wait()
+
+
+@pytest.fixture
+def pgpool():
+    connection.ensure_connection()
+    server = connection.connection.info
+    with running_pgpool([(server.host, server.port, 1)], server.user, server.dbname) as started:
+        yield started
 
 
 @pytest.fixture
@@ -162,3 +175,19 @@ def test_work_goes_on_after_a_child_is_killed(pgpool, start_worker):
     assert pgpool.serves_requests()
     assert worker.stop() == 0
     assert worker.log.count("Pgpool-II") == 1
+
+
+@pytest.mark.parametrize("has_failed_over", [False, True])
+def test_jobs_run_and_are_recovered_while_a_standby_gets_all_reads(start_worker, has_failed_over):
+    with servers(2, running=1) as (primary, standby):
+        follow(standby, primary)
+        nodes = [(primary.sockets, 5432, 0), (standby.sockets, 5432, 1)]
+        ask(primary, f"SELECT pgqueue_enqueue('{lock_and_fork.module_path}', args => '[83]')")
+        with running_pgpool(nodes[::-1] if has_failed_over else nodes) as pgpool:
+            worker = start_worker(DATABASE_URL=pgpool.url, TEST_DATABASE="postgres", BACKOFF="3600")
+            wait_until(lambda: ask(primary, f"SELECT 1 FROM {Mark._meta.db_table}"), "the task")
+
+            worker.signal_child(signal.SIGKILL)
+
+            wait_until(lambda: ask(primary, "SELECT outcome FROM django_pgqueue_jobattempt") == [("crashed",)])
+            assert "read-only" not in worker.log

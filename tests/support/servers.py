@@ -11,8 +11,10 @@ from contextlib import contextmanager
 from functools import cache
 from pathlib import Path
 
-from private_postgres import Server
+import psycopg
+from private_postgres import Server, give_to_server_user
 
+from .helpers import sql, wait_until
 from .workers import ROOT
 
 SETTINGS = {"fsync": "off"}
@@ -32,6 +34,26 @@ def servers(count: int, running: int | None = None, **settings: object) -> Itera
         for server in started:
             server.stop("immediate")
             shutil.rmtree(server.folder)
+
+
+def ask(server, statement):
+    with psycopg.connect(server.url, autocommit=True) as connection:
+        return sql(connection, statement)
+
+
+def configure(server, name, value):
+    ask(server, f"ALTER SYSTEM SET {name} = '{value}'")
+    ask(server, "SELECT pg_reload_conf()")
+    wait_until(lambda: ask(server, f"SHOW {name}") == [(value,)], f"{name} to be reloaded")
+
+
+def follow(standby, primary):
+    """Start the stopped server *standby* as a standby of *primary*."""
+    (standby.data / "standby.signal").touch()
+    give_to_server_user(standby.data / "standby.signal")
+    standby.start()
+    configure(standby, "primary_conninfo", f"host={primary.sockets} user=postgres")
+    wait_until(lambda: ask(primary, "SELECT 1 FROM pg_stat_replication WHERE state = 'streaming'"), "replication")
 
 
 def _new_server(**settings: object) -> Server:

@@ -82,7 +82,8 @@ SELECT is_pooled,
        CASE WHEN is_pooled AND starts_with(current_setting('application_name'), 'pgqueue ')
             THEN set_config('application_name', NULL, false) END,
        CASE WHEN NOT is_pooled THEN {if_direct} END
-  FROM (SELECT pg_backend_pid() <> %(process_id)s::bigint) AS session (is_pooled)
+  FROM (SELECT pg_backend_pid() <> %(process_id)s::bigint
+               OR %(reports_standby)s::bool AND NOT pg_is_in_recovery()) AS session (is_pooled)
 """
 
 
@@ -444,7 +445,10 @@ def is_pooled(connection: psycopg.Connection, if_direct: str = "") -> bool:
     If none is, the same statement evaluates the SQL expression *if_direct*.
     """
     statement = POOLED_SQL.format(if_direct=if_direct or "NULL")
-    return fetch(connection, statement, {"process_id": connection.info.backend_pid})[0][0]
+    info = connection.info
+    # Pgpool-II reports the pid of its last server and the state of its first, which is a standby after a failover.
+    reported = {"process_id": info.backend_pid, "reports_standby": info.parameter_status("in_hot_standby") == "on"}
+    return fetch(connection, statement, reported)[0][0]
 
 
 def disable_django_pools() -> None:

@@ -21,13 +21,14 @@ SELECT pg_is_in_recovery() OR reset_val::bool FROM pg_settings WHERE name = 'def
 _REPORTED_PARAMETERS = (b"default_transaction_read_only", b"in_hot_standby")
 
 _primaries: set[str] = set()  # The aliases that are expected to accept writes. Any other may be a replica.
+_jobs_database = ""
 _seen_at = 0.0
 
 
 def watch(jobs_database: str) -> None:
     """Expect the default database and *jobs_database* to accept writes."""
-    global _primaries, _seen_at
-    _primaries, _seen_at = {DEFAULT_DB_ALIAS, jobs_database}, 0.0
+    global _primaries, _jobs_database, _seen_at
+    _primaries, _jobs_database, _seen_at = {DEFAULT_DB_ALIAS, jobs_database}, jobs_database, 0.0
 
 
 def check_before_release(wrapper: BaseDatabaseWrapper) -> None:
@@ -48,6 +49,9 @@ def check(wrapper: BaseDatabaseWrapper) -> None:
         result = sessions.query(raw, READ_ONLY_SERVER_SQL)
         if result is not None and result.get_value(0, 0) == b"t":
             _seen_at = time.monotonic()
+            # Later jobs would read old data there. If the jobs are elsewhere, the default may be a replica on purpose.
+            if wrapper.alias == _jobs_database:
+                sessions.never_reuse(raw)
 
 
 def was_seen_since(timestamp: float) -> bool:

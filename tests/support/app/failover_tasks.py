@@ -3,7 +3,7 @@
 import time
 from pathlib import Path
 
-from django.db import transaction
+from django.db import connection, transaction
 
 from django_pgqueue import once, task
 
@@ -27,6 +27,13 @@ def plain(note, gate=None):
 @task(atomic=True)
 def atomic(note, gate=None):
     return _work(note, gate)
+
+
+@task
+def is_on_a_standby():
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT pg_is_in_recovery()")
+        return cursor.fetchone()[0]
 
 
 @task(order_key="one")
