@@ -58,7 +58,7 @@ def find_group(text: str, using: str) -> FoundGroup:
     """
     connection = connections[using]
     with index_scans(using):
-        name = _name_of(storable_text(text).lstrip().removeprefix(GROUP_PREFIX), using)
+        name = _name_of(storable_text(text), using)
         job_id, group = overrides.declared(connection, name)
         override = read_overrides(connection, [name]).get(name)
         scrub = _scrubber(connection, job_id or _finished_job(name, using))
@@ -72,14 +72,26 @@ def find_group(text: str, using: str) -> FoundGroup:
     return FoundGroup(name, label, Limits.of(group) if group else None, override, job_id is not None, scrub)
 
 
+def named_job(text: str) -> int | None:
+    """Return the ID in *text* if it names a group by one of its jobs."""
+    text = text.lstrip().removeprefix(GROUP_PREFIX)
+    return int(text[1:]) if text.startswith(ID_PREFIX) and is_id(text[1:]) else None
+
+
+def no_group_error(job_id: int) -> ValueError:
+    return ValueError(gettext("Job %(job)s doesn't exist, or is not in a concurrency group.") % {"job": job_id})
+
+
 def _name_of(text: str, using: str) -> str:
+    job_id = named_job(text)
+    text = text.lstrip().removeprefix(GROUP_PREFIX)
     kind, _, key = text.partition(":")
     if kind in ("limit", "order", "task") and key and len(text) <= MAX_GROUP_NAME_LENGTH:
         return text
-    if text.startswith(ID_PREFIX) and is_id(text[1:]):
-        if name := Job.objects.using(using).filter(pk=int(text[1:])).values_list("lane", flat=True).first():
+    if job_id is not None:
+        if name := Job.objects.using(using).filter(pk=job_id).values_list("lane", flat=True).first():
             return name
-        raise ValueError(gettext("Job %(job)s doesn't exist, or is not in a concurrency group.") % {"job": text[1:]})
+        raise no_group_error(job_id)
     if text.startswith(TOKEN_PREFIX):
         for each in overrides.active(connections[using]):
             if each.details.get("token") == key:

@@ -11,6 +11,7 @@ from django.utils import timezone
 
 from django_pgqueue.admin import JobAdmin
 from django_pgqueue.models import Job
+from django_pgqueue.overrides import list_overrides, override_limit
 from tests.support.admin_pages import LIST, OVERVIEW, make_attempt, make_job, page_of, text_of
 from tests.support.app import admin_tasks
 from tests.support.helpers import run_sql
@@ -112,3 +113,22 @@ def test_a_permission_hook_that_raises_hides_only_that_job(admin, monkeypatch, c
     assert private_texts(*pages) == set()
     assert "shown before" in pages[1] and "shown after" in pages[1]
     assert ("permission hook raised" in caplog.text) == is_logged
+
+
+@pytest.mark.parametrize("spelling", ["#{}", " lane:#0{}", "lane:lane:#{}"])
+@pytest.mark.parametrize("method", ["get_queryset", "has_view_permission"])
+def test_overrides_do_not_resolve_a_hidden_job(admin, monkeypatch, method, spelling):
+    hidden = make_job("blocked", lane="limit:private-key", lane_limit=2)
+    data = {"group": spelling.format(hidden.pk), "max_running": 0}
+    hooks = {
+        "get_queryset": lambda *_: Job.objects.none(),
+        "has_view_permission": lambda self, request, obj=None: not obj,
+    }
+    monkeypatch.setattr(JobAdmin, method, hooks[method])
+    override_limit(hidden.lane, max_running=1)
+
+    pages = [text_of(send(f"{LIST}groups/override/", data)) for send in (admin.get, admin.post)]
+    admin.post(f"{LIST}groups/reset/", data)
+
+    assert private_texts(*pages) == set()
+    assert [each.limits.max_running for each in list_overrides()] == [1]

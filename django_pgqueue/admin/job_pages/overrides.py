@@ -20,11 +20,12 @@ from django_pgqueue.admin.actions import JobActionsAdmin
 from django_pgqueue.admin.history import operator_name
 from django_pgqueue.admin.period_field import PeriodField, unit_warnings
 from django_pgqueue.admin.readonly import ReadOnlyAdmin
+from django_pgqueue.admin.visible_jobs import visible_calls
 from django_pgqueue.core.keys import UNLIMITED
 from django_pgqueue.core.overrides import Override
 from django_pgqueue.db.batches import bounded_waits
 from django_pgqueue.models import LaneCall
-from django_pgqueue.models.overrides import find_group, read_overrides
+from django_pgqueue.models.overrides import find_group, named_job, no_group_error, read_overrides
 from django_pgqueue.models.querysets import is_conflict
 from django_pgqueue.overrides import LimitChange, override_limit, reset_limit
 from django_pgqueue.problems.overrides import describe_override, ignoring_workers
@@ -82,6 +83,7 @@ def override_view(model_admin: JobActionsAdmin, request: HttpRequest) -> HttpRes
     group = None
     if text := request.POST.get("group", initial.get("group")):
         with suppress(ValueError):  # Submitting the form reports it.
+            _check_job_is_visible(model_admin, request, text)
             group = find_group(text, model_admin.database)
     if group and group.override:
         initial = _current_values(group.override) | initial
@@ -108,6 +110,7 @@ def _current_values(override: Override) -> dict[str, Any]:
 
 
 def _override(model_admin: JobActionsAdmin, request: HttpRequest, form: OverrideForm) -> LimitChange:
+    _check_job_is_visible(model_admin, request, form.cleaned_data["group"])
     with _transaction(model_admin.database):
         change = override_limit(**form.cleaned_data, by=operator_name(request), using=model_admin.database)
         if change.may_exceed_declared and not model_admin.has_start_permission(request):
@@ -124,9 +127,11 @@ def reset_view(model_admin: ReadOnlyAdmin, request: HttpRequest) -> HttpResponse
     if request.method != "POST":
         return HttpResponseNotAllowed(["POST"])
     _check_permissions(model_admin, request)
+    group = request.POST.get("group", "")
     try:
+        _check_job_is_visible(model_admin, request, group)
         with _transaction(model_admin.database):
-            change = reset_limit(request.POST.get("group", ""), using=model_admin.database)
+            change = reset_limit(group, using=model_admin.database)
         if change is not None:
             return _report(model_admin, request, change)
         text = gettext("This override has ended or was replaced.")
@@ -151,6 +156,12 @@ def _transaction(database: str) -> Iterator[None]:
 def _check_permissions(model_admin: ReadOnlyAdmin, request: HttpRequest) -> None:
     if not (model_admin.has_view_permission(request) and request.user.has_perm(PERMISSION)):
         raise PermissionDenied
+
+
+def _check_job_is_visible(model_admin: ReadOnlyAdmin, request: HttpRequest, group: str) -> None:
+    """If *group* is given by a job that a subclass hides, raise as for a missing one. Its arguments form the key."""
+    if (job_id := named_job(group)) is not None and not visible_calls(model_admin, request, [job_id]):
+        raise no_group_error(job_id)
 
 
 def _report(model_admin: ReadOnlyAdmin, request: HttpRequest, change: LimitChange, *warnings: str) -> HttpResponse:
