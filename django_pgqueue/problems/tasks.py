@@ -75,7 +75,7 @@ def _remedy_for_failures(task: FailingTask) -> str:
     else:
         remedy = gettext("The jobs will be retried automatically. Find the cause in the worker log and fix it.")
     if set(task.fingerprints) <= {AttemptOutcome.CRASHED, AttemptOutcome.LOST}:
-        hint = gettext("Their process may have run out of memory, perhaps because of another job.")
+        hint = gettext("The worker process may have run out of memory, perhaps because of another job.")
         return f"{hint} {remedy}"
     return remedy
 

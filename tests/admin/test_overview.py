@@ -308,3 +308,12 @@ def test_an_outage_is_named_in_words(admin):
     assert 'title="Paused by an outage: No route to host.">outage<' in overview
     assert ">An outage<" in pauses
     assert BY_OUTAGE not in without_tags(overview + pauses)
+
+
+def test_a_queue_whose_only_worker_is_draining_shows_no_slots(admin):
+    make_worker(drained_at=timezone.now())
+    make_job("running", claimed_by="web-1:7:1")
+
+    rows = {row[0]: row for row in rows_of(text_of(admin.get(OVERVIEW)), "pgqueue-cards pgqueue-queues")}
+
+    assert rows["default"][5] == "1"
