@@ -43,6 +43,7 @@ from django.utils.connection import ConnectionDoesNotExist
 
 from .core.backends import ConfiguredBackend, backends_in, engine_hint, our_backends
 from .core.conf import MAX_QUEUE_NAME_LENGTH, Options, Reuse, ignored_keys, is_queue_name, problems, tenant_apps
+from .core.names import CHECK_SESSION
 from .core.text import one_line
 from .db.base import may_reach_standby
 from .db.client.connection import Session
@@ -294,7 +295,7 @@ def check_options_are_accepted(databases: Iterable[str] | None = None, **kwargs:
     for alias in databases or ():
         if connections[alias].vendor == "postgresql" and backends_in(alias):
             try:
-                Session(alias, "pgqueue check").check_options()
+                Session(alias, CHECK_SESSION).check_options()
             except RejectedOptions as error:
                 yield Warning(str(error), hint=error.hint, id=f"{PREFIX}.W009")
 
@@ -305,7 +306,7 @@ def check_workers_can_log_in(databases: Iterable[str] | None = None, **kwargs: A
     for alias in databases or ():
         if connections[alias].vendor == "postgresql" and connections[alias].connection and backends_in(alias):
             try:
-                Session(alias, "pgqueue check").check_login()
+                Session(alias, CHECK_SESSION).check_login()
             except psycopg.Error as error:
                 if is_failed_login(error) and not is_server_full(error):  # Other checks report the rest.
                     text = f"Django can log in to {alias!r}, but workers and health checks cannot: {one_line(error)}"

@@ -15,7 +15,7 @@ from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
 from django_pgqueue.core.formatting import format_duration
-from django_pgqueue.core.queues import worker_name_from_owner
+from django_pgqueue.core.names import worker_name_from_owner
 from django_pgqueue.core.states import STATUS_TIME_FIELDS, WAITING, Status
 from django_pgqueue.models import Job
 from django_pgqueue.models.calls import Call, call_of, format_value

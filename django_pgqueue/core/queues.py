@@ -1,6 +1,5 @@
-"""Which queues a worker serves, and which worker owns a claim."""
+"""Which queues a worker serves."""
 
-import re
 from dataclasses import dataclass
 
 
@@ -32,13 +31,3 @@ class Queues:
     def __str__(self) -> str:
         names = ", ".join(self.named) or "*"
         return f"{names} except {', '.join(self.excluded)}" if self.excluded else names
-
-
-def worker_name_from_owner(owner: str) -> str:
-    """Return the name of the worker whose child process claims jobs as *owner*."""
-    return owner.rsplit(":", 2)[0]
-
-
-def is_child_owner(owner: str) -> bool:
-    """Return whether *owner* names a worker's child, and not ``pgqueue run`` or a loop of the project's own."""
-    return bool(re.search(r":\d+:\w+:\d+:\w+/\d+$", owner))

@@ -10,8 +10,9 @@ from typing import NamedTuple
 
 from psycopg import sql
 
+from django_pgqueue.core.names import IS_TASK_SESSION_SQL, task_session
+
 from .base import Connection, as_login_role, fetch
-from .monitoring.locks import TASK_SESSION, task_session
 
 OWNERS_SQL = """
 SELECT DISTINCT claimed_by
@@ -41,7 +42,7 @@ SELECT DISTINCT claimed_by
 SESSIONS_SQL = f"""
 SELECT pid, query_start, datname,
        query_start < clock_timestamp() - make_interval(secs => %(unused_seconds)s::float8)
-           AND (state <> 'active' OR (starts_with(application_name, '{TASK_SESSION}') AND query <> 'COMMIT'))
+           AND (state <> 'active' OR ({IS_TASK_SESSION_SQL} AND query <> 'COMMIT'))
   FROM pg_stat_activity
  WHERE application_name = ANY(%(names)s::text[])
    AND usename = session_user

@@ -14,8 +14,8 @@ from typing import NamedTuple
 
 from django_pgqueue.core import backoff
 from django_pgqueue.core.errors import get_class_path
+from django_pgqueue.core.names import is_child_owner, worker_name_from_owner
 from django_pgqueue.core.outcomes import Claim
-from django_pgqueue.core.queues import is_child_owner, worker_name_from_owner
 from django_pgqueue.core.states import AttemptOutcome
 from django_pgqueue.core.turns import LostAttempt, Turns, take_turns
 from django_pgqueue.exceptions import ClaimExpired

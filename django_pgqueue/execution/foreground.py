@@ -13,7 +13,6 @@ import bdb
 import logging
 import os
 import signal
-import socket
 import threading
 import time
 import traceback
@@ -34,6 +33,7 @@ from django_pgqueue.core.conf import Options
 from django_pgqueue.core.coroutines import cancellable
 from django_pgqueue.core.errors import exception_chain
 from django_pgqueue.core.job_result import Progress
+from django_pgqueue.core.names import foreground_owner, session_name
 from django_pgqueue.core.outcomes import Claim, ClaimedJob, Failed, Held, Outcome, Released, Retried, Succeeded
 from django_pgqueue.core.parsing import MAX_SECONDS
 from django_pgqueue.core.states import Status
@@ -84,7 +84,7 @@ class ForegroundRun:
         self._options = options
         self._jobs = Job.objects.db_manager(database)
         self._job_id = job_id
-        self._owner = f"{socket.gethostname()[:180]}:{os.getpid()}:foreground"
+        self._owner = foreground_owner()
         self._stopper = _Stopper()
 
     def run(self, by: str, refuse: Callable[[Job], Exception]) -> Report:
@@ -343,7 +343,7 @@ class _Heartbeat:
         self.is_lost = False
         self._claim = claim
         self._lease_seconds = lease_seconds
-        self._session = Session(database, f"pgqueue run {os.getpid()}", lease_seconds / 3)
+        self._session = Session(database, session_name("run"), lease_seconds / 3)
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._run, name="pgqueue-heartbeat", daemon=True)
 

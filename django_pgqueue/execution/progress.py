@@ -5,7 +5,6 @@ A worker's child stores the progress of all its jobs in one statement instead; s
 """
 
 import logging
-import os
 import threading
 from contextlib import closing
 
@@ -13,6 +12,7 @@ import psycopg
 from django.db import connections, transaction
 
 from django_pgqueue.core.job_result import Progress
+from django_pgqueue.core.names import session_name
 from django_pgqueue.core.outcomes import Claim
 from django_pgqueue.core.text import one_line
 from django_pgqueue.db.base import ERRORS
@@ -93,7 +93,7 @@ class ProgressWriter:
 
     def _work(self) -> None:
         stored = None
-        with closing(Session(self._database, f"pgqueue progress {os.getpid()}")) as session:
+        with closing(Session(self._database, session_name("progress"))) as session:
             while not self._closing.is_set():
                 if (latest := self._latest) is not None and latest is not stored and self._store(session, latest):
                     stored = latest

@@ -15,7 +15,6 @@ check carries the message and remedy from `problems`.
                stopped.
 """
 
-import os
 import threading
 from collections.abc import Iterator
 from contextlib import closing
@@ -28,6 +27,7 @@ import psycopg
 from django.utils import translation
 
 from django_pgqueue.core.formatting import capped, format_count, format_duration
+from django_pgqueue.core.names import session_name
 from django_pgqueue.core.text import one_line
 from django_pgqueue.db.base import Connection, is_lock_conflict
 from django_pgqueue.db.client.connection import Session
@@ -122,7 +122,7 @@ def run_checks(scope: Scope) -> list[Check]:
 
 def _read(scope: Scope) -> _Facts:
     """Read the facts from the database, recording errors instead of raising them."""
-    with closing(Session(scope.database, f"pgqueue health {os.getpid()}", writes=False)) as session:
+    with closing(Session(scope.database, session_name("health"), writes=False)) as session:
         try:
             with session.transaction(STATEMENT_SECONDS) as connection:
                 reported = health.reported_workers(connection)

@@ -7,6 +7,7 @@ from django.utils.translation import gettext, ngettext
 
 from django_pgqueue.core.formatting import format_count, format_duration, format_timestamp
 from django_pgqueue.core.masking import MASK
+from django_pgqueue.core.names import owner_prefix
 from django_pgqueue.core.text import manage_command
 from django_pgqueue.db.controls.paused_queues import QueuePause
 from django_pgqueue.db.effects import Unanswered
@@ -58,7 +59,7 @@ def busy_workers(scope: Scope, workers: Sequence[ReportedWorker], facts: JobFact
     After HUNG_AFTER_SECONDS the warning becomes an error, because the jobs may never finish.
     """
     for worker in workers:
-        groups = [group for group in facts.running if group.claimed_by.startswith(f"{worker.name}:")]
+        groups = [group for group in facts.running if group.claimed_by.startswith(owner_prefix(worker.name))]
         waiting = [queue_range for queue_range in facts.due if serves(worker, queue_range.queue_name)]
         if worker.has_stopped or not waiting or not groups or sum(group.jobs for group in groups) < worker.concurrency:
             continue

@@ -5,8 +5,9 @@ from collections.abc import Iterator, Sequence
 from django.utils.translation import gettext, ngettext
 
 from django_pgqueue.core.formatting import format_duration
+from django_pgqueue.core.names import owner_prefix, task_session
 from django_pgqueue.db.monitoring.health import LongRunning, ReportedWorker
-from django_pgqueue.db.monitoring.locks import Session, Wait, task_session
+from django_pgqueue.db.monitoring.locks import Session, Wait
 
 from .problem import Problem, Severity, jobs_page, quoted
 
@@ -18,7 +19,7 @@ def blocked_workers(
     for wait in waits:
         others = len(wait.waiting)
         for worker in workers:
-            groups = [group for group in running if group.claimed_by.startswith(f"{worker.name}:")]
+            groups = [group for group in running if group.claimed_by.startswith(owner_prefix(worker.name))]
             names = {task_session(group.claimed_by) for group in groups}
             count = sum(name in names for name in wait.waiting)
             if count:

@@ -1,5 +1,7 @@
 """A released worker and a current one use the same tables."""
 
+import os
+import signal
 from datetime import timedelta
 
 import pytest
@@ -8,14 +10,14 @@ from django.utils import timezone
 
 from django_pgqueue.core.counters import MinuteCounters, TaskCounters
 from django_pgqueue.db.monitoring import statistics
-from django_pgqueue.models import Figures, Job, Worker
+from django_pgqueue.models import Figures, Job, JobAttempt, Worker
 from django_pgqueue.monitoring import doctor
 from tests.support.admin_pages import make_job, text_of
 from tests.support.app.cancel_tasks import raises
 from tests.support.helpers import row, run_sql, wait_until
 from tests.support.releases import RELEASES
 
-from .conftest import release_case
+from .conftest import Site, release_case
 
 pytestmark = [pytest.mark.history, pytest.mark.usefixtures("in_english")]
 
@@ -94,6 +96,29 @@ def test_a_recent_worker_runs_beside_a_current_one_without_a_problem(site, start
     assert numbers == {old.pid: number, current.pid: len(RELEASES) + 1}
     assert Worker.objects.get(process_id=old.pid).drain()
     wait_until(Worker.objects.filter(is_claiming=False).exists, "the released worker to obey")
+
+
+@pytest.mark.parametrize("lost", ["released", "current"])
+def test_the_last_release_and_this_one_recover_each_others_jobs_and_locks(site, start_worker, tmp_path, lost):
+    def start(site):
+        database = connection.settings_dict["NAME"]
+        return start_worker(**site.environment | {"DATABASE_NAME": database, "LEASE_SECONDS": "6"}).wait_ready()
+
+    current = Site(tmp_path / "current", site.database, site.environment)
+    current.install()
+    site.install([*RELEASES][-1])
+    first, second = (site, current) if lost == "released" else (current, site)
+    job = make_job(task_path="parcels.tasks.load_the_van", max_attempts=2)
+    suspended = start(first)
+    wait_until(lambda: run_sql("SELECT 1 FROM pg_locks WHERE locktype = 'advisory' AND objid = 85"), "the task's lock")
+    os.killpg(suspended.pid, signal.SIGSTOP)
+
+    survivor = start(second)
+
+    survivor.wait_for_log("Ended 1 session")
+    Job.objects.run_now()
+    wait_until(lambda: row(job.pk, "status") == ("done",), "the retry")
+    assert f":{suspended.pid}:" in JobAttempt.objects.get(outcome="lost").worker
 
 
 def test_a_worker_of_format_3_continues_after_a_job_that_its_task_cancelled(site, start_worker):

@@ -13,7 +13,7 @@ from django.utils.html import format_html
 
 from django_pgqueue.admin.locked_tables import unless_locked
 from django_pgqueue.admin.visible_jobs import permitted
-from django_pgqueue.core.queues import worker_name_from_owner
+from django_pgqueue.core.names import is_foreground_owner, worker_name_from_owner
 from django_pgqueue.models import Effect, Job, Worker
 from django_pgqueue.models.effects import holding_effect
 
@@ -38,7 +38,7 @@ def workers_html(request: HttpRequest, site: AdminSite, owners: Iterable[str | N
 
 def _worker_name(owner: str) -> str:
     """``pgqueue run`` claims a job without a worker."""
-    return owner if owner.endswith(":foreground") else worker_name_from_owner(owner)
+    return owner if is_foreground_owner(owner) else worker_name_from_owner(owner)
 
 
 def _worker_urls(request: HttpRequest, site: AdminSite, names: set[str]) -> dict[str, str]:

@@ -13,7 +13,7 @@ from django.utils.translation import gettext
 
 from django_pgqueue.core.formatting import format_duration
 from django_pgqueue.core.job_result import Progress
-from django_pgqueue.core.queues import worker_name_from_owner
+from django_pgqueue.core.names import worker_name_from_owner
 from django_pgqueue.core.states import CancelReason, Status
 from django_pgqueue.models import Job
 from django_pgqueue.models.calls import Call, stored_json

@@ -10,7 +10,7 @@ from collections import Counter
 from django.db.models import Count
 
 from django_pgqueue.admin.locked_tables import unless_locked
-from django_pgqueue.core.queues import worker_name_from_owner
+from django_pgqueue.core.names import worker_name_from_owner
 from django_pgqueue.core.states import Status
 from django_pgqueue.models import Job, Worker
 

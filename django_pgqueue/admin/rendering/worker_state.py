@@ -10,7 +10,7 @@ from django.utils.translation import gettext
 
 from django_pgqueue import registry
 from django_pgqueue.core.formatting import format_duration
-from django_pgqueue.core.queues import worker_name_from_owner
+from django_pgqueue.core.names import owner_prefix, worker_name_from_owner
 from django_pgqueue.core.states import Status
 from django_pgqueue.db.workers import SILENT_AFTER_SECONDS
 from django_pgqueue.functions import ClockTimestamp
@@ -89,7 +89,7 @@ def running_jobs(database: str, worker_name: str | None = None) -> dict[str, lis
     """Return the READ_JOBS longest-running jobs of one worker or of all, by worker name."""
     jobs = Job.objects.using(database).filter(status=Status.RUNNING).order_by("claimed_at")
     if worker_name is not None:
-        jobs = jobs.filter(claimed_by__startswith=f"{worker_name}:")
+        jobs = jobs.filter(claimed_by__startswith=owner_prefix(worker_name))
     columns = ("pk", "task_path", "claimed_by", "claimed_at", "pgqueue_read_at")
     by_worker = defaultdict(list)
     for job in jobs.annotate(pgqueue_read_at=ClockTimestamp()).values_list(*columns, named=True)[:READ_JOBS]:

@@ -5,7 +5,7 @@ The workers of one host appear as the node ``celery@<host>``. Replies have the f
 """
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
@@ -13,6 +13,7 @@ from celery.worker import control as worker_control
 from django.db.models.functions import Now
 from kombu.utils.functional import maybe_list
 
+from django_pgqueue.core.names import owner_prefix, pid_from_owner
 from django_pgqueue.models import Job, Worker
 
 from . import jobs, revocation
@@ -95,7 +96,7 @@ class Node(NamedTuple):
                 "implementation": "pgqueue",
                 "max-concurrency": slots,
                 "max-tasks-per-child": "N/A",
-                "processes": sorted({_process_id(job) for job in self._claimed()}),
+                "processes": sorted({pid_from_owner(job.claimed_by or "") for job in self._claimed()}),
                 "put-guarded-by-semaphore": False,
                 "timeouts": [app.conf.task_soft_time_limit or 0, app.conf.task_time_limit or 0],
                 "writes": "N/A",
@@ -115,7 +116,7 @@ class Node(NamedTuple):
         return name in (serves.get("named") or [name]) and name not in serves.get("excluded", ())
 
     def _claimed(self) -> list[Job]:
-        owners = tuple(f"{worker.name}:" for worker in self.workers)
+        owners = tuple(owner_prefix(worker.name) for worker in self.workers)
         return [job for job in jobs.celery_jobs(self.options, "running") if job.claimed_by.startswith(owners)]
 
     def _waiting(self) -> Any:
@@ -128,24 +129,10 @@ class Node(NamedTuple):
                 started_at = job.claimed_at if jobs.has_started(job) else None
                 yield request.info(safe=safe) | {
                     "hostname": self.name,
-                    "worker_pid": started_at and _process_id(job),
+                    "worker_pid": started_at and pid_from_owner(job.claimed_by or ""),
                     "time_start": started_at and started_at.timestamp(),
                     "acknowledged": started_at is not None and not request.task.acks_late,
                 }
-
-
-def _process_id(job: Job) -> int:
-    """Return the id of the child that has claimed *job*."""
-    return int(text) if (text := str(job.claimed_by).rsplit(":", 2)[-2]).isdigit() else 0
-
-
-QUERIES: dict[str, Callable[..., Any]] = {
-    name: getattr(Node, name)
-    for name in (
-        *("ping", "active", "reserved", "scheduled", "query_task", "revoked"),
-        *("registered", "active_queues", "stats", "conf", "report", "clock"),
-    )
-}
 
 
 def execute(command: Mapping[str, Any], options: Options) -> list[dict[str, Any]]:

@@ -25,6 +25,7 @@ from django.db import DEFAULT_DB_ALIAS, connections
 from psycopg.pq import Conninfo, TransactionStatus
 from psycopg.pq.abc import PGresult
 
+from django_pgqueue.core.names import SESSION_PREFIX
 from django_pgqueue.core.system import duplicate_socket, monotonic
 from django_pgqueue.db.base import (
     BEGIN_SQL,
@@ -77,11 +78,11 @@ SETTINGS_AND_IDENTITY_SQL = f"{SETTINGS_SQL}, {_IDENTITY}"
 
 # PgBouncer gives a session the application_name of each client in turn, and a client without a name would inherit ours.
 # So the first statement through a pooler takes our name back, for this client and for the session.
-POOLED_SQL = """
+POOLED_SQL = f"""
 SELECT is_pooled,
-       CASE WHEN is_pooled AND starts_with(current_setting('application_name'), 'pgqueue ')
+       CASE WHEN is_pooled AND starts_with(current_setting('application_name'), '{SESSION_PREFIX}')
             THEN set_config('application_name', NULL, false) END,
-       CASE WHEN NOT is_pooled THEN {if_direct} END
+       CASE WHEN NOT is_pooled THEN {{if_direct}} END
   FROM (SELECT pg_backend_pid() <> %(process_id)s::bigint
                OR %(reports_standby)s::bool AND NOT pg_is_in_recovery()) AS session (is_pooled)
 """

@@ -9,6 +9,7 @@ from django.db import OperationalError, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from django_pgqueue.core import clock
+from django_pgqueue.core.names import SESSION_PREFIX
 from django_pgqueue.db.base import Connection, execute, fetch, run_unwrapped, sqlstate_of, unpooled_copy
 from django_pgqueue.db.client.connection import is_pooled
 
@@ -181,10 +182,11 @@ def build_blockers(connection: Connection, tables: Sequence[Relation]) -> list[i
 
 
 # The queue's own sessions wait for advisory locks too, but not for one that migrate holds.
-ADVISORY_WAITERS_SQL = """
+ADVISORY_WAITERS_SQL = f"""
 SELECT pid
   FROM pg_locks JOIN pg_stat_activity USING (pid)
- WHERE locktype = 'advisory' AND NOT granted AND datname = current_database() AND application_name !~ '^pgqueue '
+ WHERE locktype = 'advisory' AND NOT granted AND datname = current_database()
+   AND application_name !~ '^{SESSION_PREFIX}'
 """
 
 

@@ -7,9 +7,8 @@ No timeout ends that wait, and the session doesn't notice if its client gives up
 from contextlib import nullcontext
 from typing import NamedTuple
 
+from django_pgqueue.core.names import IS_WORKER_SESSION_SQL
 from django_pgqueue.db.base import Connection, as_login_role, fetch
-
-from .locks import TASK_SESSION
 
 HANGING_SECONDS = 10.0  # A worker gives up on a statement soon after this.
 
@@ -30,8 +29,7 @@ SELECT date_part('epoch', clock_timestamp() - query_start),
         OR wait_event_type IN ('IO', 'LWLock') AND starts_with(lower(wait_event), 'wal'))
    AND datname = current_database()
    -- A task may have long statements, and a stricter synchronous_commit of its own.
-   AND application_name ~ '^pgqueue [a-z]+ [0-9]'
-   AND NOT starts_with(application_name, '{TASK_SESSION}')
+   AND {IS_WORKER_SESSION_SQL}
    AND query_start < clock_timestamp() - make_interval(secs => %(longer_than)s::float8)
    -- If an operator lowers synchronous_commit, for the server, a role or a database, earlier commits keep waiting
    -- but new ones succeed. So only those count that began after the last such change.

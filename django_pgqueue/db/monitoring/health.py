@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 from django_pgqueue import registry
 from django_pgqueue.core.formatting import AtLeast
+from django_pgqueue.core.names import OWNER_PREFIX_SQL, owner_prefix
 from django_pgqueue.db.base import Connection, fetch
 from django_pgqueue.db.scan import QueueRange
 from django_pgqueue.db.workers import CLOCK_TOLERANCE_SECONDS, RELEASE_OF, SILENT_AFTER_SECONDS
@@ -297,12 +298,12 @@ SELECT count(*)
 """
 
 # The workers whose `Worker.state` is "draining", if they are alive.
-DRAINING_SQL = """
+DRAINING_SQL = f"""
 SELECT name
   FROM django_pgqueue_worker
  WHERE drained_at IS NOT NULL
    AND (is_claiming OR EXISTS (
-            SELECT FROM django_pgqueue_job WHERE status = 'running' AND starts_with(claimed_by, name || ':')
+            SELECT FROM django_pgqueue_job WHERE status = 'running' AND starts_with(claimed_by, {OWNER_PREFIX_SQL})
        ))
 """
 
@@ -357,7 +358,7 @@ def _decoded(text: Any) -> Any:
 
 def count_running_of(connection: Connection, worker: ReportedWorker) -> int:
     """Return the number of running jobs that *worker* has claimed."""
-    return fetch(connection, RUNNING_OF_SQL, {"name": f"{worker.name}:"})[0][0]
+    return fetch(connection, RUNNING_OF_SQL, {"name": owner_prefix(worker.name)})[0][0]
 
 
 def draining_workers(connection: Connection) -> set[str]:
@@ -562,7 +563,7 @@ def jobs_with_new_features(
     parameters = {
         **_range_arrays(ranges),
         "backend": backend,
-        "owner_prefixes": [f"{worker.name}:" for worker in workers if worker.is_outdated],
+        "owner_prefixes": [owner_prefix(worker.name) for worker in workers if worker.is_outdated],
         "are_alone": all(worker.is_outdated for worker in workers),
         "limit": COUNT_LIMIT,
     }

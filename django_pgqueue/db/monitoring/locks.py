@@ -8,13 +8,12 @@ state and age are ``None``. Query texts are never read.
 from collections.abc import Collection, Iterable, Sequence
 from typing import NamedTuple
 
+from django_pgqueue.core.names import IS_BELL_SESSION_SQL
 from django_pgqueue.db.base import Connection, fetch
-
-TASK_SESSION = "pgqueue task"  # the application_name prefix of the sessions that tasks use
 
 # A worker's 'pgqueue bell' session waits for the advisory locks of `db.notifications` while another worker holds them,
 # which is normal. No other worker session waits longer than half a second.
-WAITS_SQL = """
+WAITS_SQL = f"""
 WITH waiting AS MATERIALIZED (
     SELECT pid, min(waitstart) AS since
       FROM pg_locks
@@ -28,7 +27,7 @@ SELECT waiting.pid, session.application_name, EXTRACT(EPOCH FROM clock_timestamp
   FROM waiting
   JOIN pg_stat_activity AS session USING (pid)
  WHERE session.datname = current_database()
-   AND session.application_name !~ '^pgqueue (bell|idle lock)'
+   AND NOT {IS_BELL_SESSION_SQL}
  ORDER BY waiting.since
 """
 
@@ -67,11 +66,6 @@ class Wait(NamedTuple):
     holder: Session
     waiting: list[str]
     seconds: float
-
-
-def task_session(claimed_by: str) -> str:
-    """Return the ``application_name`` of the task connections of the child that claims jobs as *claimed_by*."""
-    return f"{TASK_SESSION} {claimed_by.rpartition(':')[2].partition('/')[0]}"
 
 
 def waits(connection: Connection, longer_than: float) -> list[Wait]:

@@ -19,11 +19,11 @@ from django.db import connections
 
 from django_pgqueue.core import clock
 from django_pgqueue.core.conf import Reuse
+from django_pgqueue.core.names import TASK_SESSION_PREFIX
 from django_pgqueue.db.client.connection import is_pooled
 from django_pgqueue.db.client.credentials import NoParameters, connection_parameters
 from django_pgqueue.db.client.poolers import tenant_aliases
 from django_pgqueue.db.monitoring import capacity
-from django_pgqueue.db.monitoring.locks import TASK_SESSION
 
 from . import agent_proxies, silent_failures
 from .connection_limit import Address
@@ -54,7 +54,7 @@ def log_in(driver: ModuleType, request: SessionRequest, reuse: Reuse) -> Any:
     parameters = silent_failures.with_connect_timeout(request.parameters)
     address = Address.of(parameters)
     is_known_pooler = address in _poolers
-    if is_known_pooler and str(parameters.get("application_name")).startswith(TASK_SESSION):
+    if is_known_pooler and str(parameters.get("application_name")).startswith(TASK_SESSION_PREFIX):
         parameters = {**parameters, "application_name": None}  # See `db.client.connection.POOLED_SQL`.
     try:
         connection = driver.connect(**parameters)

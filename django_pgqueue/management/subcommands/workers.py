@@ -5,6 +5,7 @@ from typing import Any
 from django.core.management.base import CommandError
 from django.db.models import Q, QuerySet
 
+from django_pgqueue.core.names import owner_prefix
 from django_pgqueue.core.parsing import did_you_mean
 from django_pgqueue.core.queue_lists import describe_queues
 from django_pgqueue.core.states import Status
@@ -71,7 +72,9 @@ def _failures(flag: str, changed: Any) -> list[str]:
 
 
 def _row(command: Invocation, worker: Any) -> dict[str, Any]:
-    running = command.backend.jobs.filter(status=Status.RUNNING, claimed_by__startswith=f"{worker.name}:").count()
+    running = command.backend.jobs.filter(
+        status=Status.RUNNING, claimed_by__startswith=owner_prefix(worker.name)
+    ).count()
     return {
         "name": worker.name,
         "hostname": worker.hostname,

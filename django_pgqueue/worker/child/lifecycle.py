@@ -17,8 +17,8 @@ from typing import TextIO
 from django_pgqueue.compat import task_backends
 from django_pgqueue.core import clock
 from django_pgqueue.core.conf import Options
+from django_pgqueue.core.names import worker_name_from_owner
 from django_pgqueue.core.outcomes import Claim
-from django_pgqueue.core.queues import worker_name_from_owner
 from django_pgqueue.db.client.connection import Session
 from django_pgqueue.db.client.reconnect import log_rejected_burst
 from django_pgqueue.db.controls import paused_tasks

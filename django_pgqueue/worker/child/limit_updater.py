@@ -12,7 +12,6 @@ Updates import tasks and call their key functions, so they run on a separate thr
 """
 
 import logging
-import os
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -23,6 +22,7 @@ from django_pgqueue import registry
 from django_pgqueue.compat import Task
 from django_pgqueue.core import clock, serialization
 from django_pgqueue.core.keys import Group, current_group
+from django_pgqueue.core.names import session_name
 from django_pgqueue.core.outcomes import ClaimedJob
 from django_pgqueue.core.queues import Queues
 from django_pgqueue.db.base import execute
@@ -101,7 +101,7 @@ class LimitUpdater:
     def _work(self) -> None:
         while True:
             try:
-                with closing(Session(self._config.database, f"pgqueue limits {os.getpid()}")) as session:
+                with closing(Session(self._config.database, session_name("limits"))) as session:
                     self._update_all(session)
             except BaseException as error:  # top of the thread; jobs that are still outdated will be detected again
                 logger.warning("Could not update the limits of waiting jobs. %s", describe(error))

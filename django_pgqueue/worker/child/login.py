@@ -6,7 +6,6 @@ keeps its own session, to finalize the jobs that are running.
 """
 
 import logging
-import os
 from collections.abc import Callable
 from contextlib import closing
 
@@ -14,6 +13,7 @@ import psycopg
 
 from django_pgqueue.core import clock
 from django_pgqueue.core.backoff import DoublingDelay
+from django_pgqueue.core.names import session_name
 from django_pgqueue.core.outcomes import DatabaseFault, Outcome, Released
 from django_pgqueue.db.client.connection import Session
 from django_pgqueue.db.client.reconnect import FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS, Stall
@@ -31,7 +31,7 @@ class LoginCheck:
 
     def __init__(self, database: str, call_at: Callable[[float, Callable[[], None]], None]) -> None:
         self.is_refused = False
-        self.session = Session(database, f"pgqueue login {os.getpid()}")
+        self.session = Session(database, session_name("login"))
         self._call_at = call_at
         self._delay = DoublingDelay(FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS)
         self._stall = Stall("log in, and has claimed no jobs,")

@@ -18,8 +18,8 @@ import threading
 from io import TextIOWrapper
 from typing import Any, NoReturn, TextIO
 
+from django_pgqueue.core.names import worker_name_from_owner
 from django_pgqueue.core.outcomes import ErrorRecord
-from django_pgqueue.core.queues import worker_name_from_owner
 from django_pgqueue.core.system import register_at_fork, take_over_stdin
 from django_pgqueue.execution import startup
 from django_pgqueue.execution.connections import silent_failures

@@ -6,7 +6,7 @@ a new name and, once it has reconnected, releases the unconfirmed jobs that are 
 """
 
 from django_pgqueue.core import clock
-from django_pgqueue.core.queues import worker_name_from_owner
+from django_pgqueue.core.names import child_owner, worker_name_from_owner
 
 RELEASE_INTERVAL_SECONDS = 1.0  # an unconfirmed claim may still commit after its name was checked
 
@@ -24,12 +24,12 @@ class OwnerNames:
 
     @property
     def worker(self) -> str:
-        """The worker's name, which is the prefix of its children's names; see `ChildProcess`."""
+        """The worker's name, which is the prefix of its children's names; see `core.names`."""
         return worker_name_from_owner(self._base)
 
     @property
     def current(self) -> str:
-        return f"{self._base}/{self._number}"
+        return child_owner(self._base, self._number)
 
     def claiming(self) -> None:
         """Record that a claim is about to be sent under the current name."""

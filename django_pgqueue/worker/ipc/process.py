@@ -9,7 +9,6 @@ next heartbeat, and a stop command falls back to a signal. If the supervisor die
 """
 
 import os
-import secrets
 import signal
 import subprocess
 import threading
@@ -21,6 +20,7 @@ from typing import IO, NamedTuple, Protocol
 
 from django_pgqueue.core import clock
 from django_pgqueue.core.counters import TaskCounters
+from django_pgqueue.core.names import child_name, child_session, new_token
 from django_pgqueue.core.outcomes import Claim
 from django_pgqueue.worker import system
 from django_pgqueue.worker.config import WorkerConfig, max_claims
@@ -124,8 +124,8 @@ class ChildProcess:
         *,
         claims_jobs: bool = True,
     ) -> None:
-        token = secrets.token_hex(4)
-        self.application_name = f"pgqueue child {os.getpid()} {token}"
+        token = new_token()
+        self.application_name = child_session(token)
         self.stop_requested = False
         self.is_retiring = False
         self.is_suspect = False
@@ -150,8 +150,7 @@ class ChildProcess:
         finally:
             for end in pipes:
                 system.close_pipe(end)
-        # Tokens have a fixed length, so no owner is a prefix of another.
-        self.owner = f"{name}:{self._process.pid}:{token}"
+        self.owner = child_name(name, self._process.pid, token)
         claim_table, stack_file, status_pipe, wake_pipe, stats_pipe = inherited
         start_message = StartMessage(
             config=config,

@@ -13,11 +13,11 @@ from contextlib import contextmanager
 
 import psycopg
 
+from django_pgqueue.core.names import task_session
 from django_pgqueue.db import child_sessions
 from django_pgqueue.db.child_sessions import ChildSession
 from django_pgqueue.db.client import termination
 from django_pgqueue.db.leases import Running
-from django_pgqueue.db.monitoring.locks import task_session
 
 from .session import MaintenanceSession
 

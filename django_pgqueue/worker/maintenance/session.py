@@ -1,11 +1,11 @@
 """The database session that all maintenance routines share, along with its record of outages."""
 
 import logging
-import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 
 from django_pgqueue.core import clock
+from django_pgqueue.core.names import session_name
 from django_pgqueue.db.client.connection import Session, WatchedConnection
 from django_pgqueue.db.client.reconnect import Outage
 from django_pgqueue.worker.config import WorkerConfig
@@ -20,7 +20,7 @@ class MaintenanceSession(Session):
 
     def __init__(self, config: WorkerConfig) -> None:
         # Abort an unanswered renewal early enough to retry it before the lease expires.
-        super().__init__(config.database, f"pgqueue maintenance {os.getpid()}", config.lease / 6)
+        super().__init__(config.database, session_name("maintenance"), config.lease / 6)
         self.is_unavailable = False
         self.reconnected_at = float("-inf")
         self.reconnect_seconds = self.max_reconnect_seconds(config.renewal_interval)

@@ -10,7 +10,6 @@ tests it. Unless it has a server session to itself, it neither listens nor takes
 """
 
 import logging
-import os
 import random
 import secrets
 import threading
@@ -20,6 +19,7 @@ import psycopg
 
 from django_pgqueue.core import clock
 from django_pgqueue.core.conf import Reuse
+from django_pgqueue.core.names import session_name
 from django_pgqueue.db.base import CANCEL_CHANNEL, CHANNEL, execute
 from django_pgqueue.db.client import poolers
 from django_pgqueue.db.client.connection import Session, WatchedConnection
@@ -60,10 +60,10 @@ class Listener(RestartingThread):
         self._children = children
         self._check_claims = check_claims
         self._show_stack = show_stack
-        self._session = Session(config.database, f"pgqueue listener {os.getpid()}")
-        self._probe_session = Session(config.database, f"pgqueue probe {os.getpid()}")
+        self._session = Session(config.database, session_name("listener"))
+        self._probe_session = Session(config.database, session_name("probe"))
         self._waiter: Session = Session(
-            config.database, f"pgqueue bell {os.getpid()}", on_connect=lambda is_first: self._waiter.identify()
+            config.database, session_name("bell"), on_connect=lambda is_first: self._waiter.identify()
         )
         self._dispatcher = Dispatcher(config, children, self._waiter)
         self._received: list[psycopg.Notify] = []

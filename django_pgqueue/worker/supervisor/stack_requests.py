@@ -1,13 +1,13 @@
 """Answer an operator's request for the current stack of a running task. See `ipc.stack_file`."""
 
 import logging
-import os
 import threading
 import time
 from collections.abc import Callable
 from contextlib import closing
 
 from django_pgqueue.core import clock
+from django_pgqueue.core.names import session_name
 from django_pgqueue.db.base import text_for
 from django_pgqueue.db.client.connection import Session
 from django_pgqueue.db.monitoring.stacks import answer, parse_request
@@ -45,7 +45,7 @@ class StackRequests:
             threading.Thread(target=self._answer, args=(job_id, token), name="pgqueue-stacks", daemon=True).start()
 
     def _answer(self, job_id: int, token: str) -> None:
-        with self._lock, closing(Session(self._config.database, f"pgqueue stacks {os.getpid()}")) as session:
+        with self._lock, closing(Session(self._config.database, session_name("stacks"))) as session:
             try:
                 child = self._child_with(job_id)
                 text = "" if child is None else stack_in(child, job_id)

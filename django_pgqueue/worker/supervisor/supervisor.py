@@ -8,8 +8,6 @@ It sleeps until a signal arrives or a child sends a message or exits. While ther
 import logging
 import os
 import random
-import secrets
-import socket
 from collections.abc import Sequence
 from math import ceil, inf
 from typing import Protocol
@@ -18,6 +16,7 @@ import psycopg
 from django.db import connections
 
 from django_pgqueue.core import clock
+from django_pgqueue.core.names import new_worker_name, session_name
 from django_pgqueue.core.queue_lists import shown_queues
 from django_pgqueue.db.base import is_lock_conflict
 from django_pgqueue.db.client.connection import Session
@@ -72,7 +71,7 @@ class Supervisor:
         self._has_warned_about_memory = False
         self._supervising_since = 0.0
         self._startup_seconds: float | None = None  # until the first child was ready
-        self._name = f"{socket.gethostname()[:180]}:{os.getpid()}:{secrets.token_hex(4)}"
+        self._name = new_worker_name()
         self._signals = signals or ShutdownSignals()
         self._stop_by: float | None = None
         self._children = Children(self._live_children, config.concurrency)
@@ -87,7 +86,7 @@ class Supervisor:
             self._maintenance.check_claims,
             StackRequests(config, self._name, self._children.live).handle,
         )
-        self._session = Session(config.database, f"pgqueue start {os.getpid()}")
+        self._session = Session(config.database, session_name("start"))
         self._watchdog = Watchdog([self._session, self._maintenance.session, *self._listener.sessions])
         self._poll_at = 0.0  # monotonic; when the next child is asked to poll
         self._launcher = launcher or Launcher()

@@ -12,12 +12,12 @@ from typing import Any, cast
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from django_pgqueue.compat import task_backends
+from django_pgqueue.core.names import task_session
 from django_pgqueue.core.outcomes import ErrorRecord
 from django_pgqueue.core.system import register_at_fork
 from django_pgqueue.db.base import may_reach_standby
 from django_pgqueue.db.client.connection import disable_django_pools
 from django_pgqueue.db.client.credentials import NoParameters, configured_parameters, connection_parameters
-from django_pgqueue.db.monitoring.locks import task_session
 from django_pgqueue.worker.config import WorkerConfig
 from django_pgqueue.worker.launch import Handover, Project
 from django_pgqueue.worker.logs import configure_logging

@@ -5,7 +5,6 @@ The supervisor enqueues scheduled jobs, but it also renews leases, so it must no
 """
 
 import logging
-import os
 import threading
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
@@ -17,6 +16,7 @@ import psycopg
 from django_pgqueue import registry
 from django_pgqueue.compat import Task, task_backends
 from django_pgqueue.core.conf import Options
+from django_pgqueue.core.names import session_name
 from django_pgqueue.db.base import is_row_error
 from django_pgqueue.db.batches import write_isolating_errors
 from django_pgqueue.db.client.connection import Session
@@ -64,7 +64,7 @@ class ScheduleSync(RestartingThread):
 
     def work(self) -> None:
         definitions, is_complete = self._schedules
-        session = Session(self._config.database, f"pgqueue schedules {os.getpid()}")
+        session = Session(self._config.database, session_name("schedules"))
         has_declared = False
         refused: list[str] = []
         while True:

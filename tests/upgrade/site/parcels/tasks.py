@@ -2,7 +2,7 @@ import os
 import time
 from pathlib import Path
 
-from django.db import transaction
+from django.db import connection, transaction
 
 import django_pgqueue
 from django_pgqueue import registry, task
@@ -13,6 +13,14 @@ def deliver(door):
     """Signal that this process is at the *door*, a named pipe, and wait until the test opens it."""
     Path(f"{door}-{os.getpid()}").touch()
     Path(door).read_text()
+
+
+@task(takes_context=True)
+def load_the_van(context):
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT pg_advisory_lock(85)")
+    while context.attempt == 1:
+        time.sleep(0.05)
 
 
 @task(max_attempts=1)
