@@ -73,6 +73,11 @@ def exception_chain(error: BaseException) -> Iterator[BaseException]:
         current = _get_context(current) if _get_cause(current) is None else _get_cause(current)
 
 
+def function_names(error: BaseException) -> list[str]:
+    """Return the qualified names of the functions in the traceback of *error*."""
+    return [frame.f_code.co_qualname for frame, _line in traceback.walk_tb(get_traceback(error))]
+
+
 def group_members(error: BaseException) -> Iterator[BaseException]:
     """Yield the exceptions in *error* and its nested groups, or *error* itself if it is not a built-in group."""
     pending = [error]

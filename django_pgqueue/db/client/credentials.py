@@ -8,7 +8,6 @@ Credentials that a backend adds there don't reach them.
 """
 
 import re
-import traceback
 from contextvars import Context
 from typing import Any
 
@@ -98,10 +97,8 @@ def confirm_credentials_outage(*raised: BaseException, alias: str | None = None)
 
 def _comes_from_login(error: BaseException) -> bool:
     # A decorator can raise outside get_connection_params(), and Django's pool calls that method outside connect().
-    return any(
-        frame.f_code.co_name == "get_connection_params" or frame.f_code.co_qualname == "BaseDatabaseWrapper.connect"
-        for frame, _line in traceback.walk_tb(errors.get_traceback(error))
-    )
+    names = errors.function_names(error)
+    return any(name == "BaseDatabaseWrapper.connect" or name.endswith(".get_connection_params") for name in names)
 
 
 def is_failed_login(error: psycopg.Error) -> bool:
