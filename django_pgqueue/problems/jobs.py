@@ -37,19 +37,20 @@ def refused(jobs: Sequence[RefusedJob]) -> Iterator[Problem]:
     if not jobs:
         return
     others = gettext(" and %(count)s others") % {"count": len(jobs) - 1} if len(jobs) > 1 else ""
-    reason = jobs[0].reason.rstrip(".")
-    text = gettext("The database rejects updates to job %(job)s in queue %(queue)s%(others)s (%(reason)s).") % {
+    values = {
         "job": jobs[0].id,
         "queue": quoted(jobs[0].queue_name),
         "others": others,
-        "reason": reason,
+        "reason": jobs[0].reason.rstrip("."),
     }
+    text = gettext("The database rejects updates to job %(job)s in queue %(queue)s%(others)s (%(reason)s).") % values
+    without_reason = gettext("The database rejects updates to job %(job)s in queue %(queue)s%(others)s.") % values
     remedy = gettext(
         "Check for a trigger or constraint on django_pgqueue_job, or an integer column at its maximum. Workers retry "
         "within ten minutes."
     )
     link = jobs_page(q=f"#{jobs[0].id}")
-    yield Problem("refused_job", Severity.ERROR, text, remedy, link, subject=(jobs[0].id, reason))
+    yield Problem("refused_job", Severity.ERROR, text, remedy, link, subject=(jobs[0].id, without_reason))
 
 
 def busy_workers(scope: Scope, workers: Sequence[ReportedWorker], facts: JobFacts) -> Iterator[Problem]:

@@ -129,19 +129,18 @@ def _allowed_seconds(job: LongJob) -> float:
 
 
 def unknown_task(job: JobOfUnknownTask, backend: str) -> Problem:
-    reason = job.reason.rstrip(".")
-    text = gettext("No worker could run job %(job)s in queue %(queue)s (%(reason)s).") % {
-        "job": job.id,
-        "queue": quoted(job.queue_name),
-        "reason": reason,
-    }
+    values = {"job": job.id, "queue": quoted(job.queue_name), "reason": job.reason.rstrip(".")}
+    text = gettext("No worker could run job %(job)s in queue %(queue)s (%(reason)s).") % values
+    without_reason = gettext("No worker could run job %(job)s in queue %(queue)s.") % values
     task = exact_name(job.task_path)
     remedy = gettext(
         "Fix the error and restart the workers; the jobs then run within ten minutes. If the task was removed "
         "permanently, cancel its remaining jobs: %(command)s"
     )
     command = manage_command("pgqueue cancel", backend=backend, task=task)
-    problem = Problem("unknown_task", Severity.ERROR, text, remedy, jobs_page(task=task), subject=(job.id, reason))
+    problem = Problem(
+        "unknown_task", Severity.ERROR, text, remedy, jobs_page(task=task), subject=(job.id, without_reason)
+    )
     return problem.with_command(command)
 
 

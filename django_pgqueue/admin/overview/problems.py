@@ -35,7 +35,7 @@ from django_pgqueue.models.statuses import ready_ids
 from django_pgqueue.problems.problem import Link, Problem
 
 ONE_LINE_KINDS = ("failing_task", "paused_queue", "paused_task", "paused_group", "limit_override", "drained_worker")
-QUOTING_KINDS = ("unknown_task", "refused_job")  # Their subject is a job's ID, and its error as the text quotes it.
+QUOTING_KINDS = ("unknown_task", "refused_job")  # Their subject is a job's ID, and the text without its error.
 SHOWN_MESSAGES = 100  # Masking one needs the arguments of its job.
 SHOWN_MESSAGE_CHARS = 200
 
@@ -163,8 +163,8 @@ class ProblemList:
         """Return the text of *problem*, without the error of a job that the user may not see."""
         if problem.kind not in QUOTING_KINDS or (subject := _subject(problem, problem.kind)) is None:
             return problem.text
-        job_id, error = subject
-        return problem.text if job_id in self._visible_calls([job_id]) else problem.text.replace(f" ({error})", "")
+        job_id, without_error = subject
+        return problem.text if job_id in self._visible_calls([job_id]) else without_error
 
     def _visible_calls(self, ids: list[int]) -> dict[int, Call]:
         read = partial(visible_calls, self._job_admin, self._request, ids, PREVIEW_BYTES)
