@@ -122,15 +122,16 @@ def is_capped_count(count: int) -> bool:
 def status_counts(connection: Connection) -> dict[str, int]:
     """Return the number of jobs in each status. Counts that may be too low are `AtLeast`."""
     parameters = {"counted": COUNTED_ROWS, "newest": NEWEST_ROWS}
-    pending, running, failed, held, cancelled, newest, *others = fetch(connection, COUNT_SQL, parameters)[0]
-    count_type = AtLeast if newest >= NEWEST_ROWS else int
-    unindexed = [status for status in Status if status not in INDEXED]
+    [(pending, running, failed, held, cancelled, newest, blocked, done)] = fetch(connection, COUNT_SQL, parameters)
+    among_newest = AtLeast if newest >= NEWEST_ROWS else int
     return {
-        **{
-            status: capped(count, COUNTED_ROWS)
-            for status, count in zip(INDEXED, (pending, running, failed, held, cancelled), strict=True)
-        },
-        **{status: count_type(count) for status, count in zip(unindexed, others, strict=True)},
+        Status.PENDING: capped(pending, COUNTED_ROWS),
+        Status.RUNNING: capped(running, COUNTED_ROWS),
+        Status.FAILED: capped(failed, COUNTED_ROWS),
+        Status.HELD: capped(held, COUNTED_ROWS),
+        Status.CANCELLED: capped(cancelled, COUNTED_ROWS),
+        Status.BLOCKED: among_newest(blocked),
+        Status.DONE: among_newest(done),
     }
 
 
