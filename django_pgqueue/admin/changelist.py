@@ -50,7 +50,6 @@ PINNED_ROWS = 15  # per status, leaving room for the newest jobs on the first pa
 INDEXED_FILTERS = {"error", "fingerprint", "dependencies_of", "depends_on"}
 EVERYWHERE_VAR = "everywhere"  # query parameter: search all jobs, not only the newest
 SEARCH_SECONDS = 5.0  # with OLDER_VAR
-SORTED_TABLE = "pgqueue_sorted_table"  # the request's attribute for the paginator's of that name
 
 
 # Without ORDER BY, the planner may choose a sequential scan, expecting early matches at the start of the table, where
@@ -370,10 +369,12 @@ class JobChangeList(ChangeList):
         return "" if shortest is None else duration_in_words(shortest)
 
     def get_results(self, request: HttpRequest) -> None:
-        if self.chosen_ordering:
-            setattr(request, SORTED_TABLE, self.root_queryset.order_by(*self.chosen_ordering, "-pk"))
         with self._planner_settings():
             super().get_results(request)
+            if self.chosen_ordering:  # Django has no hook between creating the paginator and reading its page.
+                self._paginator.sorted_table = self.root_queryset.order_by(*self.chosen_ordering, "-pk")
+                if self.multi_page and not (self.show_all and self.can_show_all):
+                    self.result_list = self.paginator.page(self.page_num).object_list
         self.page_num = min(self.page_num, self.paginator.num_pages)
         if not self.multi_page or (self.show_all and self.can_show_all):
             # Django's result_list would repeat the search without a limit.

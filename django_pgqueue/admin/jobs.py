@@ -49,7 +49,6 @@ from .action_names import for_failed_jobs
 from .actions import JobActionsAdmin, selected_ids, selects_across
 from .changelist import (
     EVERYWHERE_VAR,
-    SORTED_TABLE,
     Access,
     CappedPaginator,
     JobChangeList,
@@ -153,7 +152,6 @@ class JobAdmin(JobActionsAdmin, JobColumnsAdmin):
         if queryset.model is not self.model:  # the job's history, which may not be stored in PostgreSQL
             return Paginator(queryset, *args, **kwargs)
         paginator: Any = super().get_paginator(request, queryset, *args, **kwargs)
-        paginator.sorted_table = getattr(request, SORTED_TABLE, None)
         paginator.reach = reach_of(request)
         if not set(request.GET) - {ORDER_VAR, PAGE_VAR, EVERYWHERE_VAR, OLDER_VAR}:
             paginator.pinned_ids = pinned_job_ids(queryset)
