@@ -262,8 +262,9 @@ class Attempt:
 
     def _check_callback(self, request: Request, fields: dict[str, Any], errors: dict[str, Exception]) -> None:
         """Fail if the callback of a chord could not be stored. Celery only records that in the callback's result."""
+        callback = request.args if self.task.name == "celery.chord_unlock" else fields.get("chord")
         for name, error in errors.items():
-            if repr(name) in repr(request.args if self.task.name == "celery.chord_unlock" else fields.get("chord")):
+            if _has_signature(callback, name):
                 raise Fail(f"The chord's callback {name} could not be sent. {error}") from error
 
     def _finish_unsuccessful(self, request: Request, state: str, error: BaseException) -> None:
@@ -301,6 +302,13 @@ class Attempt:
 def _tracer(task: celery.Task, hostname: str) -> Callable[..., Any]:
     """Build it once, as Celery's worker does. Sentry replaces ``trace.build_tracer``, so look it up here."""
     return trace.build_tracer(task.name, task, hostname=hostname, app=task.app)
+
+
+def _has_signature(value: object, task_name: str) -> bool:
+    """Return whether *value* has a signature of that task at any depth, as the members of a chain or a group are."""
+    if isinstance(value, dict):
+        return value.get("task") == task_name or _has_signature([*value.values()], task_name)
+    return isinstance(value, list | tuple) and any(_has_signature(each, task_name) for each in value)
 
 
 def _original_error(request: exceptions.Retry) -> BaseException | None:
