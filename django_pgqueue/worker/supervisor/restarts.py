@@ -16,6 +16,7 @@ from django_pgqueue.worker.ipc.process import ChildProcess, ChildStatus, Launche
 from django_pgqueue.worker.ipc.protocol import EXIT_REJECTED, EXIT_RETIRED
 from django_pgqueue.worker.maintenance.pause_watcher import Drain
 from django_pgqueue.worker.maintenance.recovery import DeadChild, DeadLetters, describe_exit
+from django_pgqueue.worker.system import KILL_SIGNAL
 
 from .hangs import ChildMonitor
 
@@ -221,8 +222,11 @@ class ChildManager:
 
         cause = describe_exit(exit_code) if hang is None else hang.reason
         blames_tasks = not child.stop_requested and not has_left_jobs and (hang is None or hang.blames_tasks)
+        was_killed = hang is None and exit_code == -KILL_SIGNAL
         hung = child.hung_tasks()
-        self._report(DeadChild(child.owner, child.application_name, held, cause, clock.now(), blames_tasks, hung))
+        self._report(
+            DeadChild(child.owner, child.application_name, held, cause, clock.now(), blames_tasks, hung, was_killed)
+        )
         self._add_stats(child.read_stats())
         child.close()
 

@@ -67,7 +67,9 @@ def recover_expired(claims):
 def recover_child(session, claims, cause="SIGKILL", slots=4):
     config = worker_config(constant_delay=0.0, concurrency=slots)
     held = [ClaimState(claim, started=True) for claim in claims]
-    child = DeadChild(CHILD, "pgqueue child bb", held, cause, time.monotonic(), blames_tasks=True)
+    child = DeadChild(
+        CHILD, "pgqueue child bb", held, cause, time.monotonic(), blames_tasks=True, was_killed=cause == "SIGKILL"
+    )
     DeadChildren(config, session, Quarantine("recovered"), list).recover(child)
 
 

@@ -135,6 +135,17 @@ def test_tasks_are_blamed_only_for_an_unresponsive_child(make_manager, blames_ta
 
     [death] = manager.deaths
     assert (death.blames_tasks, death.cause, death.held) == (blames_tasks, "it hangs", HELD)
+    assert "memory" not in death.crash_error(1).message
+
+
+@pytest.mark.parametrize("code", [-9, -11, 9])
+def test_only_a_sigkill_suggests_a_lack_of_memory(make_manager, code):
+    manager = make_manager()
+    manager.child.holds, manager.child.code = HELD, code
+
+    manager.poll()
+
+    assert ("memory" in manager.deaths[0].crash_error(1).message) == (code == -9)
 
 
 def test_recycled_child_is_replaced_at_once_and_a_dead_one_after_a_delay(make_manager, caplog):
