@@ -44,10 +44,11 @@ SELECT {column}
 PGPOOL_SQL = "SHOW pool_version /* django_pgqueue tests for Pgpool-II. Without it, an error is expected. */"
 
 
-class Spared(NamedTuple):
-    """The sessions were not ended, for this *reason*."""
+class Termination(NamedTuple):
+    """How many sessions were *ended*. If that would have been unsafe, *spared_because* has the reason."""
 
-    reason: str
+    ended: int
+    spared_because: str = ""
 
 
 def terminate(
@@ -56,12 +57,12 @@ def terminate(
     timeout_seconds: float,
     *,
     wait_milliseconds: int = 0,
-    other_aliases: Iterable[str] = (),
-) -> int | Spared:
+    aliases_to_test: Iterable[str] = (),
+) -> Termination:
     """
-    End the sessions whose row in ``pg_stat_activity`` meets *condition*, and return their number.
+    End the sessions whose row in ``pg_stat_activity`` meets *condition*.
 
-    *connection* must have no open transaction. *other_aliases* are the other ways in which those sessions may have
+    *connection* must have no open transaction. *aliases_to_test* are the other ways in which those sessions may have
     reached its server. The server waits up to *wait_milliseconds* for each session to end.
     """
 
@@ -70,13 +71,13 @@ def terminate(
         return _run(connection, statement, timeout_seconds).ntuples
 
     if not select(sql.SQL("pid")):
-        return 0
+        return Termination(0)
     if _is_pgpool(connection, timeout_seconds):
-        return Spared("the worker is behind Pgpool-II, where that would cause a failover")
-    for alias in other_aliases:
-        if spared := _check_alias(alias):
-            return spared
-    return select(sql.SQL("pg_terminate_backend(pid, {})").format(wait_milliseconds))
+        return Termination(0, "the worker is behind Pgpool-II, where that would cause a failover")
+    for alias in aliases_to_test:
+        if reason := _reason_to_spare(alias):
+            return Termination(0, reason)
+    return Termination(select(sql.SQL("pg_terminate_backend(pid, {})").format(wait_milliseconds)))
 
 
 def other_aliases(alias: str, databases: Collection[str]) -> list[str]:
@@ -105,13 +106,14 @@ def _address(alias: str) -> tuple[str, ...]:
     return tuple(map(str, (settings["HOST"], settings["PORT"], *options)))
 
 
-def _check_alias(alias: str) -> Spared | None:
+def _reason_to_spare(alias: str) -> str:
+    """Return why no session may be ended that may have come through *alias*, or ""."""
     try:
         if _leads_to_pgpool({**connection_parameters(connections[alias]), "connect_timeout": OTHER_ALIAS_SECONDS}):
-            return Spared(f"the database {alias!r} is behind Pgpool-II, where that would cause a failover")
+            return f"the database {alias!r} is behind Pgpool-II, where that would cause a failover"
     except psycopg.Error as error:
-        return Spared(f"testing whether the database {alias!r} is behind Pgpool-II failed ({one_line(error)})")
-    return None
+        return f"testing whether the database {alias!r} is behind Pgpool-II failed ({one_line(error)})"
+    return ""
 
 
 def _leads_to_pgpool(parameters: dict[str, Any]) -> bool:

@@ -63,18 +63,18 @@ def _end(session: MaintenanceSession, found: Sequence[ChildSession]) -> bool:
     if not (ending := [each for each in found if each.may_end]):
         return not found
     connection = session.connection
-    result = termination.terminate(
+    ended, reason = termination.terminate(
         connection,
         child_sessions.unused_since_found(ending),
         connection.response_timeout,
-        other_aliases=termination.other_aliases(connection.alias, {each.database for each in ending}),
+        aliases_to_test=termination.other_aliases(connection.alias, {each.database for each in ending}),
     )
-    if isinstance(result, termination.Spared):
-        logger.warning("The sessions of a dead child may still hold locks. They were not ended, because %s.", *result)
+    if reason:
+        logger.warning("The sessions of a dead child may still hold locks. They were not ended, because %s.", reason)
         return True
-    if result:
-        logger.info("Ended %d session(s) that a dead or unresponsive child had left open.", result)
-    return result == len(found)
+    if ended:
+        logger.info("Ended %d session(s) that a dead or unresponsive child had left open.", ended)
+    return ended == len(found)
 
 
 @contextmanager
