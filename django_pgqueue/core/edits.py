@@ -18,7 +18,7 @@ from .keys import CallKey, Keys, current_group
 from .serialization import layer_signatures, signature_of
 from .task_options import options_of
 
-Call = tuple[list[Any], dict[str, Any]]
+CallArguments = tuple[list[Any], dict[str, Any]]
 Key = TypeVar("Key")
 
 
@@ -43,7 +43,7 @@ class Edit:
     def replaces_call(self) -> bool:
         return self.args is not None and self.kwargs is not None
 
-    def apply(self, task: Task, old: Call) -> Call:
+    def apply(self, task: Task, old: CallArguments) -> CallArguments:
         """Return the call of *task* that this edit makes of *old*. Arguments keep their types; see `_keep_types`."""
         names = positional_names(task)
         args = list(old[0] if self.args is None else self.args)
@@ -65,7 +65,7 @@ class Edit:
         return list(map(typed, labels, args)), {name: typed(name, value) for name, value in kwargs.items()}
 
 
-def doubt_about(task: Task, call: Call) -> str:
+def doubt_about(task: Task, call: CallArguments) -> str:
     """
     Return why *call* doesn't fit the function below the decorators of *task*, or "" if it does.
 
@@ -135,14 +135,16 @@ def _in_zone_of(old: Any, new: Any) -> Any:
     return new
 
 
-def edited_keys(task: Task, stored: Keys, old: Call | None, new: Call) -> Keys:
+def edited_keys(task: Task, stored: Keys, old: CallArguments | None, new: CallArguments) -> Keys:
     """
     Return the keys of a job of *task* whose call changes from *old*, if that is readable, to *new*.
 
     A *stored* key that wasn't computed from the old arguments, such as one from ``using()`` or a schedule, is kept.
     """
 
-    def recomputed(key: Key, compute: Callable[[Call], Key], identify: Callable[[Key], Any] = lambda key: key) -> Key:
+    def recomputed(
+        key: Key, compute: Callable[[CallArguments], Key], identify: Callable[[Key], Any] = lambda key: key
+    ) -> Key:
         with suppress(Exception):  # the old call may be what the edit corrects
             if old is not None and identify(compute(old)) != identify(key):
                 return key

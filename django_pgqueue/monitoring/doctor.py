@@ -34,7 +34,7 @@ from django_pgqueue.db.client.reconnect import migrate_command
 from django_pgqueue.db.controls import paused_tasks
 from django_pgqueue.db.ddl import indexes, schema
 from django_pgqueue.db.monitoring import capacity, diagnostics, health
-from django_pgqueue.db.monitoring.diagnostics import Call, Settings, SnapshotHolder, StoredSchedule, Table
+from django_pgqueue.db.monitoring.diagnostics import CallShape, Settings, SnapshotHolder, StoredSchedule, Table
 from django_pgqueue.db.monitoring.locks import Session
 from django_pgqueue.models import Job, Totals
 from django_pgqueue.models.tables import queue_models
@@ -120,7 +120,7 @@ def examine_tasks(alias: str) -> list[Problem]:
     return found
 
 
-def _incompatibility(call: Call | StoredSchedule) -> Problem | None:
+def _incompatibility(call: CallShape | StoredSchedule) -> Problem | None:
     """Return a problem if the current code cannot run *call*, or may be unable to."""
     try:
         task = registry.find(call.task_path)
@@ -131,14 +131,14 @@ def _incompatibility(call: Call | StoredSchedule) -> Problem | None:
     except TypeError as error:
         if not options_of(task).may_change_calls:
             return _incompatible(call, str(error))
-        subject = f"Job {call.job_id}" if isinstance(call, Call) else f"The schedule {quoted(call.name)}"
+        subject = f"Job {call.job_id}" if isinstance(call, CallShape) else f"The schedule {quoted(call.name)}"
         text = f"{subject} fails unless a hook of {call.task_path} changes its arguments: {error}"
         return Problem("doubtful_call", Severity.INFO, text, "If none does, keep the task's old signature for now.")
     return None
 
 
-def _incompatible(call: Call | StoredSchedule, reason: str) -> Problem:
-    return _incompatible_jobs(call, reason) if isinstance(call, Call) else _incompatible_schedule(call, reason)
+def _incompatible(call: CallShape | StoredSchedule, reason: str) -> Problem:
+    return _incompatible_jobs(call, reason) if isinstance(call, CallShape) else _incompatible_schedule(call, reason)
 
 
 def _unimportable_tasks(app_name: str, error: BaseException) -> Problem:
@@ -148,7 +148,7 @@ def _unimportable_tasks(app_name: str, error: BaseException) -> Problem:
     )
 
 
-def _incompatible_jobs(call: Call, reason: str) -> Problem:
+def _incompatible_jobs(call: CallShape, reason: str) -> Problem:
     # Other jobs of the task may be fine, so the command must not select them.
     command = manage_command("pgqueue cancel", call.job_id, backend=call.backend)
     count = "1 job" if call.jobs == 1 else f"{call.jobs} jobs"

@@ -22,7 +22,7 @@ from django_pgqueue.core.outcomes import ErrorRecord
 
 from . import threads
 from .logs import handlers_of
-from .threads import Call, SerialThread
+from .threads import QueuedCall, SerialThread
 
 logger = logging.getLogger("django_pgqueue")
 
@@ -98,7 +98,7 @@ class DeadLetterMail(logging.Filter):
         if self._thread.is_hung:
             logger.warning("The mail server is not responding, so email about dead letters is not being sent.")
 
-    def _on_error(self, error: BaseException, call: Call) -> None:
+    def _on_error(self, error: BaseException, call: QueuedCall) -> None:
         logger.warning("Could not send the email about a dead letter: %s", ErrorRecord.of(error).summary)
         record = call[1]
         with self._lock:  # Only emails that were sent count, or an outage of the server would hide the next ones.

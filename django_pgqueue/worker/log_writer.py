@@ -20,7 +20,7 @@ from django_pgqueue.execution.current import current
 from django_pgqueue.logs import JobFilter
 
 from .logs import escape_record, handlers_of, restore_loggers
-from .threads import Call, SerialThread
+from .threads import QueuedCall, SerialThread
 
 # The package's logger, and those that Django and libraries use on the worker's threads.
 LOGGERS = ("django_pgqueue", "psycopg", "django.dispatch", "asyncio")
@@ -77,7 +77,7 @@ class LogWriter(logging.Filter):
         for name in LOGGERS:
             logging.getLogger(name).removeFilter(self)
 
-    def call(self, calls: Iterable[Call]) -> None:
+    def call(self, calls: Iterable[QueuedCall]) -> None:
         """Run *calls*, which write to the log, on the log thread."""
         self._thread.add(calls)
 
@@ -122,7 +122,7 @@ class LogWriter(logging.Filter):
             handler.createLock()  # logging.shutdown() would wait for the old lock, which the blocked thread holds
 
 
-def _log_failed_call(error: BaseException, call: Call) -> None:
+def _log_failed_call(error: BaseException, call: QueuedCall) -> None:
     logger.exception("Could not create a log record.")
 
 

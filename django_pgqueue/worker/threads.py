@@ -87,7 +87,7 @@ MAX_QUEUED_CALLS = 20_000  # each may keep an exception and all its frames in me
 HUNG_AFTER_SECONDS = 60.0
 FINISH_SECONDS = 1.0
 
-Call = tuple[Any, ...]  # a function followed by its arguments
+QueuedCall = tuple[Any, ...]  # a function followed by its arguments
 
 
 class SerialThread:
@@ -97,10 +97,10 @@ class SerialThread:
     If a call raises, *on_error* receives the exception and the call.
     """
 
-    def __init__(self, name: str, on_error: Callable[[BaseException, Call], None]) -> None:
+    def __init__(self, name: str, on_error: Callable[[BaseException, QueuedCall], None]) -> None:
         self.dropped = 0
         self._on_error = on_error
-        self._calls: SimpleQueue[Call | None] = SimpleQueue()
+        self._calls: SimpleQueue[QueuedCall | None] = SimpleQueue()
         self._call_started_at: float | None = None  # monotonic; None between calls
         self._thread = threading.Thread(target=self._work, name=name, daemon=True)
 
@@ -123,7 +123,7 @@ class SerialThread:
     def start(self) -> None:
         self._thread.start()
 
-    def add(self, calls: Iterable[Call]) -> None:
+    def add(self, calls: Iterable[QueuedCall]) -> None:
         """
         Queue *calls* without blocking. Thread-safe.
 
@@ -155,7 +155,7 @@ class SerialThread:
             self._thread.join(1.0)
         return not self._thread.is_alive()
 
-    def drain(self) -> Iterator[Call]:
+    def drain(self) -> Iterator[QueuedCall]:
         """Remove and yield the calls that are queued behind a hung one."""
         with suppress(Empty):
             while True:
@@ -175,7 +175,7 @@ class SerialThread:
             self._call_started_at = None
             del call  # free its arguments while waiting for the next call
 
-    def _invoke(self, call: Call) -> None:
+    def _invoke(self, call: QueuedCall) -> None:
         try:
             close_obsolete_connections()
             startup.new_context().run(*call)  # confines any language or time zone that the call activates

@@ -8,7 +8,7 @@ from typing import ClassVar, NamedTuple
 from django_pgqueue import registry
 from django_pgqueue.core import edit_warnings, serialization
 from django_pgqueue.core.edit_warnings import DoubtfulCall
-from django_pgqueue.core.edits import Call, Edit, doubt_about, edited_keys
+from django_pgqueue.core.edits import CallArguments, Edit, doubt_about, edited_keys
 from django_pgqueue.core.jsonb import dump_jsonb
 from django_pgqueue.core.keys import REPLACING, Group, Keys
 from django_pgqueue.core.states import WAITING, Status
@@ -119,7 +119,7 @@ class Editor:
         if_exists = if_exists if keys.job_key and if_exists in REPLACING else None
         return job._replace(args=args, kwargs=kwargs, arg_types=arg_types, if_exists=if_exists, keys=keys)
 
-    def _old_call(self, job: StoredCall) -> Call | None:
+    def _old_call(self, job: StoredCall) -> CallArguments | None:
         """Return the call with its types restored, or ``None`` if it is unreadable and the edit doesn't need it."""
         try:
             return serialization.decode_call(job.args, job.kwargs, job.arg_types)

@@ -201,7 +201,7 @@ class Settings(NamedTuple):
     sees_all_sessions: bool
 
 
-class Call(NamedTuple):
+class CallShape(NamedTuple):
     """
     A call signature: the number of *positional* arguments and the *names* of the keyword arguments.
 
@@ -217,7 +217,7 @@ class Call(NamedTuple):
 
 
 class StoredSchedule(NamedTuple):
-    """An enabled schedule that is not defined in code, with its call signature as in `Call`, and its timing."""
+    """An enabled schedule that is not defined in code, with its call signature as in `CallShape`, and its timing."""
 
     name: str
     task_path: str
@@ -245,10 +245,10 @@ def settings(connection: Connection) -> Settings:
     return Settings(*fetch(connection, SETTINGS_SQL, {})[0])
 
 
-def calls(connection: Connection) -> list[Call]:
+def calls(connection: Connection) -> list[CallShape]:
     """Return the distinct call signatures of live jobs."""
     sql = CALLS_SQL if fetch(connection, HAS_STATE_SQL, {}) else OLD_CALLS_SQL
-    return [Call(*row) for row in fetch(connection, sql, {"limit": SCANNED_CALLS})]
+    return [CallShape(*row) for row in fetch(connection, sql, {"limit": SCANNED_CALLS})]
 
 
 def stored_schedules(connection: Connection) -> list[StoredSchedule]:

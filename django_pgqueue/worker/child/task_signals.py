@@ -19,7 +19,7 @@ from django_pgqueue.execution.attempt import FinishedAttempt
 from django_pgqueue.worker import threads
 from django_pgqueue.worker.log_writer import LogWriter
 from django_pgqueue.worker.logs import restore_loggers
-from django_pgqueue.worker.threads import Call, SerialThread
+from django_pgqueue.worker.threads import QueuedCall, SerialThread
 
 logger = logging.getLogger("django_pgqueue")
 
@@ -109,7 +109,7 @@ def _report_dead_letter(job_id: int, backend: str) -> None:
     attempt.send_task_finished_for_dead_letter(job_id, backend)
 
 
-def _log_error(error: BaseException, call: Call) -> None:
+def _log_error(error: BaseException, call: QueuedCall) -> None:
     subject = call[1]
     job_id = subject.job.id if isinstance(subject, FinishedAttempt) else subject
     logger.exception("Could not send task_finished for job %s.", job_id)
