@@ -500,7 +500,7 @@ def test_failure_receivers_see_exception_in_exc_info(db, error):
     [(found, text)] = seen
     assert found is error
     assert "in action" in text
-    assert "_call_in_handler" not in text
+    assert "call_in_handler" not in text
     assert sys.exc_info() == (None, None, None)
 
 

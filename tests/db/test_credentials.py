@@ -28,6 +28,7 @@ from django_pgqueue.db.client.reconnect import MAX_REJECTIONS, Outage
 from django_pgqueue.exceptions import TaskTimeout
 from django_pgqueue.execution.connections import logins
 from django_pgqueue.monitoring.doctor import examine
+from django_pgqueue.worker.child.startup import project
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -233,6 +234,14 @@ def test_a_poolers_mode_is_unknown_without_a_token(fail):
     fail(OSError("no route"))
 
     assert poolers.detect_mode("default") is None
+
+
+def test_several_hosts_are_recognized_without_a_token(fail):
+    wrapper = connection.copy()
+    wrapper.settings_dict["HOST"] = "first,second"
+    fail(OSError("no route"))
+
+    assert project._may_reach_standby(wrapper)
 
 
 # ---- credentials that only get_new_connection() adds

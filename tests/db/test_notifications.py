@@ -230,3 +230,13 @@ def test_changes_that_give_a_sleeping_worker_nothing_to_do_do_not_notify():
         end_it()
 
         assert heard() == []
+
+
+def test_a_due_job_is_announced_beside_one_for_tomorrow():
+    insert("held")
+    insert("held", available_at=from_now(24 * HOUR))
+
+    with listening() as heard:
+        Job.objects.all().unhold()
+
+        assert heard() == ["default"]

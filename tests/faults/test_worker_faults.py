@@ -22,6 +22,7 @@ from tests.support.app.worker_tasks import (
     break_slots_once,
     end_process_at_once,
     fail,
+    fork_and_call_sync_code,
     fork_and_terminate,
     leave_file_at_exit,
     leave_mark,
@@ -150,6 +151,13 @@ class TestMisbehavingTasks:
         assert row(int(reading.id), "status") == ("done",)
         assert row(int(reporting.id), "return_value") == (given.get("PYTHONPATH"),)
         assert row(int(forking.id), "return_value") == (-signal.SIGTERM,)
+
+    def test_a_forked_process_can_use_sync_to_async(self, start_worker):
+        result = fork_and_call_sync_code.enqueue()
+
+        assert start_worker("--burst", PYTHONWARNINGS="ignore").wait() == 0
+
+        assert row(int(result.id), "return_value") == (0,)
 
     def test_atexit_functions_are_called(self, start_worker, tmp_path):
         """They may flush buffered logs and traces."""

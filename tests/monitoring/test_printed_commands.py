@@ -18,7 +18,7 @@ from django_pgqueue.db.monitoring import health
 from django_pgqueue.models import Job, ScheduleProgress, task_paths
 from django_pgqueue.monitoring import doctor
 from django_pgqueue.overrides import override_limit
-from django_pgqueue.problems import blocked_jobs, jobs, tasks, workers
+from django_pgqueue.problems import blocked_jobs, clock, jobs, tasks, workers
 from django_pgqueue.problems.scope import Scope
 from tests.support.admin_pages import make_attempt, make_job
 from tests.support.app.tasks import add
@@ -188,3 +188,9 @@ def test_the_empty_overview_names_the_command_that_starts_a_worker(admin_client,
 
     assert f"<code>python manage.py {worker_command}</code>" in page
     assert ("runworker" in page) == (worker_command == "runworker")
+
+
+def test_both_commands_for_a_schedule_in_the_future_name_its_backend():
+    problem = clock._future_schedule(SimpleNamespace(name="nightly", seconds_ahead=HOUR), "reports")
+
+    assert problem.remedy.count("reports") == 2

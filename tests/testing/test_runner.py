@@ -325,3 +325,16 @@ def test_async_context_error_suggests_arun_jobs():
 
     with pytest.raises(SynchronousOnlyOperation, match="arun_jobs"):
         asyncio.run(test())
+
+
+@pytest.mark.django_db
+def test_an_exit_in_a_gathered_coroutine_fails_only_its_job(monkeypatch):
+    async def leave():
+        raise SystemExit(1)
+
+    monkeypatch.setitem(tasks.ACTS, "exit", lambda: asyncio.gather(leave()))
+    tasks.act_async.using(max_attempts=1).enqueue("exit")
+
+    run_jobs()
+
+    assert Job.objects.get().status == "failed"

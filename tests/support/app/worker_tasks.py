@@ -304,6 +304,18 @@ def fork_and_terminate():
 
 
 @task
+def fork_and_call_sync_code():
+    """Fork from a thread, as a pool does to replace a process. Return the exit code, or ``None`` if the fork hangs."""
+    forked = multiprocessing.get_context("fork").Process(target=lambda: asyncio.run(sync_to_async(int)()))
+    for function in (lambda: asyncio.run(sync_to_async(int)()), forked.start):
+        thread = threading.Thread(target=function)
+        thread.start()
+        thread.join()
+    forked.join(20)
+    return forked.kill() if forked.exitcode is None else forked.exitcode
+
+
+@task
 def break_control_loop():
     """Simulate a bug that makes the next iteration of the child's loop raise."""
     from django_pgqueue.worker.child.loop import ControlLoop

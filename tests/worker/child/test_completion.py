@@ -9,7 +9,9 @@ from django_pgqueue.core.counters import Counts
 from django_pgqueue.core.outcomes import Cancelled, Claim, ErrorRecord, Failed, FinalizeResult, Snoozed, Succeeded
 from django_pgqueue.db.finalize import _statements_for
 from django_pgqueue.worker.child.completion import MAX_SINGLE_STATEMENT_OUTCOMES, OutcomeBuffer
-from tests.support.helpers import enqueue, job_trigger, row
+from django_pgqueue.worker.child.in_flight import InFlightJobs
+from tests.support.app import tasks
+from tests.support.helpers import claim_one, enqueue, job_trigger, row, wait_until
 
 ERROR = ErrorRecord.plain(ValueError, "no")
 
@@ -75,3 +77,17 @@ def test_a_refused_outcome_is_logged_with_the_reason_and_fails_the_job(make_driv
 
     assert row(job_id, "status") == ("failed",)
     assert f"The database refused the outcome of job {job_id}: not on a Sunday" in caplog.text
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize(("task", "count"), [(tasks.act, 1), (tasks.act_atomically, 0)], ids=["plain", "atomic"])
+def test_a_success_is_unrecorded_unless_its_task_has_committed_it(make_slots, monkeypatch, task, count):
+    slots = make_slots(1)
+    jobs = InFlightJobs(slots, slots.claim_table)
+    monkeypatch.setitem(tasks.ACTS, "succeed", int)
+    task.enqueue("succeed")
+
+    jobs.start([claim_one()], {}, float("inf"))
+
+    wait_until(lambda: not jobs.unfinished(), "the attempt to end")
+    assert len(jobs.unrecorded_successes()) == count

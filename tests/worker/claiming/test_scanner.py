@@ -254,3 +254,21 @@ def test_gaps_between_queue_names_use_the_database_collation(session):
         known = [scan.ScanWindow(name, 0) for name in random.Random(seed).sample(names, seed % len(names))]
         found = scan.scan_windows(session.connection, known).ranges
         assert sorted(queue_range.queue_name for queue_range in found) == sorted(names)
+
+
+def test_an_older_job_is_found_while_every_claim_is_short(driver, expensive):
+    enqueue_jobs(5)
+    driver.claim_all(5)
+    driver.limit_lookback()
+    old = enqueue()
+    run_sql("UPDATE django_pgqueue_job SET available_at = now() - interval '1 hour' WHERE id = %s", [old])
+    driver.cursors.oldest = time.time() - 7200
+
+    claimed = []
+    for _ in range(40):
+        enqueue()
+        driver.make_slice_due()
+        driver.claimer.wake()
+        claimed += driver.claim()
+
+    assert old in claimed

@@ -62,3 +62,11 @@ def test_job_that_is_not_running_has_no_stack(monkeypatch):
 
     with pytest.raises(NoStack, match="is not running"):
         Job.objects.get(pk=enqueue()).stack()
+
+
+def test_the_job_of_each_child_has_a_stack(start_worker):
+    start_worker("--processes", "2", "--concurrency", "1").wait_ready()
+    with barrier(7):
+        jobs = [started_job(worker_tasks.mark_and_wait_for.enqueue(note, 7)) for note in "ab"]
+
+        assert all(stack_with(job, "in mark_and_wait_for") for job in jobs)

@@ -445,3 +445,10 @@ def test_a_suspended_childs_locks_are_released(start_worker):
     expire_until_recovered(job_id)
 
     wait_for_status(job_id, "done")
+
+
+def test_another_port_of_the_same_host_is_another_address():
+    with configured_alias("pooled") as pooled:
+        pooled.settings_dict["PORT"] = 9999
+
+        assert termination.other_aliases("default", {pooled.settings_dict["NAME"]}) == ["pooled"]
