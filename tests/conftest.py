@@ -53,6 +53,8 @@ def pytest_xdist_auto_num_workers() -> int:
 def pytest_itemcollected(item) -> None:
     if item.nodeid.startswith(VERSION_TESTS):
         item.add_marker("versions")
+    if item.get_closest_marker("slow") and not item.nodeid.startswith(("tests/faults/", "tests/browser/")):
+        item.add_marker("extended")
     if item.get_closest_marker("linux"):
         item.add_marker(ONLY_ON_LINUX)
     if "start_worker" in item.fixturenames:

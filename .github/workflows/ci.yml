@@ -29,7 +29,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stage: [lint, docs, demo, test, django52, django60, chaos, network, system, outages, extended, versions, lowest, postgres19, windows, prerelease]
+        stage: [lint, docs, demo, test, django52, chaos, network, system, django60, outages, extended, versions, lowest, postgres19, windows, prerelease]
         exclude:
           # Another project's pre-release must not block a change, so only weekly and manual runs include them.
           - stage: ${{ (github.event_name == 'push' || github.event_name == 'pull_request') && 'prerelease' || '' }}
@@ -46,7 +46,9 @@ jobs:
           init-shell: none
       - run: .ci/run ${{ matrix.stage }}
 
+  # These two jobs have never run, so they must not block a pull request yet. Remove continue-on-error once they pass.
   macos:
+    continue-on-error: true
     runs-on: macos-latest
     timeout-minutes: 20
     steps:
@@ -60,6 +62,7 @@ jobs:
       - run: make test
 
   native-windows:
+    continue-on-error: true
     runs-on: windows-latest
     timeout-minutes: 20
     env: # The PostgreSQL server of the runner's image

@@ -25,7 +25,7 @@ from tests.support.probes import free_port
 from tests.support.servers import ask, follow, servers
 from tests.support.workers import barrier, wait_for_mark, wait_for_status
 
-pytestmark = [pytest.mark.pgpool, pytest.mark.extended, pytest.mark.django_db(transaction=True)]
+pytestmark = [pytest.mark.pgpool, pytest.mark.django_db(transaction=True)]
 
 CHILD, TASKS = "host:1:aaaaaaaa:2:bbbbbbbb", "pgqueue task bbbbbbbb"
 CONFIGURATION = """
