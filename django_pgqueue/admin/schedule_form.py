@@ -20,7 +20,7 @@ from django_pgqueue.core import cron
 from django_pgqueue.core.annotations import with_annotated_types
 from django_pgqueue.core.backends import our_backends
 from django_pgqueue.core.conf import MAX_QUEUE_NAME_LENGTH
-from django_pgqueue.core.edits import Call, Edit, edited_keys
+from django_pgqueue.core.edits import CallArguments, Edit, edited_keys
 from django_pgqueue.core.keys import Keys
 from django_pgqueue.core.masking import unmask
 from django_pgqueue.core.parsing import parse_json, parse_time_zone
@@ -216,10 +216,10 @@ class ScheduleForm(forms.ModelForm):
         columns = job_columns(task, args, kwargs, values["tick_argument"])
         return {name: columns[name] for name in (*CALL_COLUMNS, "max_attempts")}
 
-    def _edited_columns(self, task: Task, call: Call, values: dict[str, Any]) -> dict[str, Any]:
+    def _edited_columns(self, task: Task, call: CallArguments, values: dict[str, Any]) -> dict[str, Any]:
         """Like an edit of a job, keep the types of the arguments, and the keys that weren't computed from them."""
         schedule, stored, tick = self.instance, self.instance.job_options, values["tick_argument"]
-        old: Call = [], {}
+        old: CallArguments = [], {}
         with suppress(ValueError):  # the edit may correct it
             old = restore_call(schedule.args, schedule.kwargs, stored.get("arg_types"))
         new = Edit(args=call[0], kwargs=call[1]).apply(task, old)
@@ -256,5 +256,5 @@ class ScheduleRowForm(forms.ModelForm):
         self.derived = {name: value for name, value in form.cleaned_data.items() if name in edited} | form.derived
 
 
-def _with_tick(call: Call, tick_argument: str) -> Call:
+def _with_tick(call: CallArguments, tick_argument: str) -> CallArguments:
     return call[0], call[1] | ({tick_argument: SAMPLE_TICKS[0]} if tick_argument else {})

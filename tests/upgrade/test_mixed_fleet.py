@@ -102,7 +102,7 @@ def test_a_recent_worker_runs_beside_a_current_one_without_a_problem(site, start
 def test_the_last_release_and_this_one_recover_each_others_jobs_and_locks(site, start_worker, tmp_path, lost):
     def start(site):
         database = connection.settings_dict["NAME"]
-        return start_worker(**site.environment | {"DATABASE_NAME": database, "LEASE_SECONDS": "6"}).wait_ready()
+        return start_worker(**site.environment | {"DATABASE_NAME": database}).wait_ready()
 
     current = Site(tmp_path / "current", site.database, site.environment)
     current.install()
@@ -116,7 +116,6 @@ def test_the_last_release_and_this_one_recover_each_others_jobs_and_locks(site, 
     survivor = start(second)
 
     survivor.wait_for_log("Ended 1 session")
-    Job.objects.run_now()
     wait_until(lambda: row(job.pk, "status") == ("done",), "the retry")
     assert f":{suspended.pid}:" in JobAttempt.objects.get(outcome="lost").worker
 

@@ -135,6 +135,15 @@ class Node(NamedTuple):
                 }
 
 
+QUERIES: dict[str, Callable[..., Any]] = {
+    name: getattr(Node, name)
+    for name in (
+        *("ping", "active", "reserved", "scheduled", "query_task", "revoked"),
+        *("registered", "active_queues", "stats", "conf", "report", "clock"),
+    )
+}
+
+
 def execute(command: Mapping[str, Any], options: Options) -> list[dict[str, Any]]:
     """Execute *command* and return each node's reply. Raise ``NotImplementedError`` if it has no counterpart here."""
     method, arguments = command["method"], command["arguments"]
