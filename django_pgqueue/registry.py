@@ -226,7 +226,8 @@ def _is_hidden(task: Task) -> bool:
     """Return whether a decorator has put something at the path of *task* that is neither a task nor its function."""
     module_name, _, name = task.module_path.rpartition(".")
     found = getattr(sys.modules.get(module_name), name, None)
-    if found is None or isinstance(found, Task) or type(found).__module__.partition(".")[0] in OTHER_QUEUES:
+    is_foreign_task = type(found).__name__ == "Task" or type(found).__module__.partition(".")[0] in OTHER_QUEUES
+    if found is None or isinstance(found, Task) or is_foreign_task:
         return False
     return _unwrapped(found) is not _unwrapped(task.func)
 

@@ -5,7 +5,7 @@ The workers of one host appear as the node ``celery@<host>``. Replies have the f
 """
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
