@@ -60,7 +60,8 @@ def let_extra_replace_attributes() -> None:
         except KeyError:
             if len(args) <= _EXTRA_POSITION or not (extra := args[_EXTRA_POSITION]):
                 raise
-        record = type(logger).makeRecord(logger, *args[:_EXTRA_POSITION], None, *args[_EXTRA_POSITION + 1 :], **kwargs)
+        args = (*args[:_EXTRA_POSITION], None, *args[_EXTRA_POSITION + 1 :])
+        record = type(logger).makeRecord(logger, *args, **kwargs)
         vars(record).update(extra)
         return record
 

@@ -47,14 +47,14 @@ PAGES = {
 
 def cases(options: Options) -> list[Case]:
     ours = options.systems[0]
-    filled = cache(partial(_fill, ours, options.jobs or JOBS // (QUICK if options.quick else 1)))
+    filled = cache(partial(fill, ours, options.jobs or JOBS // (QUICK if options.quick else 1)))
     return [Case(ours.name, name, partial(_open, ours, filled, PAGES[name])) for name in PAGES if options.wants(name)]
 
 
-def _fill(system: System, jobs: int) -> str:
+def fill(system: System, jobs: int, script: str = "admin.sql") -> str:
     stage = Stage(system, WITH_ADMIN)
     stage.drive("install")
-    system.databases.value(stage.database, (SCRIPTS / "admin.sql").read_text().replace(":jobs", str(jobs)))
+    system.databases.value(stage.database, (SCRIPTS / script).read_text().replace(":jobs", str(jobs)))
     system.databases.value(stage.database, "VACUUM")
     stage.analyze_and_checkpoint()
     return stage.database

@@ -12,7 +12,8 @@ import time
 from collections.abc import Callable
 from functools import cache, partial
 
-from .bench import SCRIPTS, Case, Measurements, Options, Stage
+from .admin import fill
+from .bench import Case, Measurements, Options, Stage
 from .systems import System, Variant
 
 JOBS = 2_000_000
@@ -57,22 +58,13 @@ SINCE_0_17 = {"page-text-older"}
 def cases(options: Options) -> list[Case]:
     found = []
     for system in options.ours:
-        filled = cache(partial(_fill, system, options.jobs or JOBS // (QUICK if options.quick else 1)))
+        filled = cache(partial(fill, system, options.jobs or JOBS // (QUICK if options.quick else 1), "history.sql"))
         is_current = system is options.ours[0]
         names = [name for name in REQUESTS if options.wants(name) and (is_current or name not in SINCE_0_17)]
         found += [Case(system.name, name, partial(_run, system, filled, REQUESTS[name])) for name in names]
         if is_current and options.wants("index"):
             found.append(Case(system.name, "index", partial(_build_index, system, filled)))
     return found
-
-
-def _fill(system: System, jobs: int) -> str:
-    stage = Stage(system, WITH_ADMIN)
-    stage.drive("install")
-    system.databases.value(stage.database, (SCRIPTS / "history.sql").read_text().replace(":jobs", str(jobs)))
-    system.databases.value(stage.database, "VACUUM")
-    stage.analyze_and_checkpoint()
-    return stage.database
 
 
 def _run(system: System, filled: Callable[[], str], request: str) -> Measurements:
