@@ -2,6 +2,8 @@
 
 import re
 
+import pytest
+
 from django_pgqueue import effects
 from django_pgqueue.admin import jobs as admin_jobs
 from django_pgqueue.admin.changelist import COUNTED_ROWS
@@ -128,15 +130,11 @@ VALUES = [
     [recovery_delay()],
     [prefetch.STALL_SECONDS, prefetch.MAX_WAIT_SECONDS],
     [quarantine.FIRST_PAUSE_SECONDS, quarantine.LONGEST_PAUSE_SECONDS],
-    [MAX_PROBE_INTERVAL_SECONDS],
     [reconnect.FIRST_PAUSE_SECONDS, reconnect.LONGEST_PAUSE_SECONDS],
     [hangs.LOOP_STALLED_SECONDS],
     [restarts.FIRST_RESTART_PAUSE_SECONDS, restarts.LONGEST_RESTART_PAUSE_SECONDS],
-    [imports.IMPORT_SECONDS],
-    [imports.SLOW_SECONDS],
     [lifecycle.ALERT_SECONDS],
     [query_cancel.CANCEL_SECONDS],
-    [programs.TERMINATE_SECONDS],
     [hangs.KILL_AFTER_SECONDS],
     [supervisor.MAINTENANCE_STOP_SECONDS],
 ]
@@ -148,6 +146,20 @@ def test_documented_limits_match_the_code():
 
     for (label, value), expected in zip(rows(text), VALUES, strict=True):
         assert numbers(value) == expected, label
+
+
+@pytest.mark.parametrize(
+    ("page", "phrase", "seconds", "constant"),
+    [
+        ("exceptions.md", "to 30 seconds", 30, MAX_PROBE_INTERVAL_SECONDS),
+        ("imports.md", "take over ten seconds", 10, imports.IMPORT_SECONDS),
+        ("imports.md", "after five seconds", 5, imports.SLOW_SECONDS),
+        ("interruptions.md", "SIGKILL a second later", 1, programs.TERMINATE_SECONDS),
+    ],
+)
+def test_timings_in_sentences_match_the_code(page, phrase, seconds, constant):
+    assert phrase in (DOCS / "reference" / page).read_text()
+    assert constant == seconds
 
 
 def numbers(cell: str) -> list[float]:
