@@ -222,8 +222,8 @@ class CappedPaginator(Paginator):
         return list(dict.fromkeys([*self.pinned_ids, *found]))[:end]
 
     def _first_ids(self, limit: int) -> list[int]:
-        if self.matches is not None:
-            return slices.first_ids(by_ids(self._rows, self.matches.ids), limit)
+        if self.matches is not None and (listed := listed_ids(self._rows)) is not None:  # A subclass may add others.
+            return slices.first_ids(by_ids(self._rows, listed), limit)
         ids: list[int] = []
         for rows in _split(self._rows, self.ranges):
             if len(ids) < limit:

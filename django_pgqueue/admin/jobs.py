@@ -26,6 +26,7 @@ from django_pgqueue.core.states import LIVE, WAITING, Status
 from django_pgqueue.exceptions import NoStack
 from django_pgqueue.models import Job
 from django_pgqueue.models.calls import PREVIEW_BYTES, call_of
+from django_pgqueue.models.conditions import possible_statuses
 from django_pgqueue.models.scans import EVERYWHERE, SearchResult
 from django_pgqueue.models.search import GROUP_PREFIX, Search, is_id
 from django_pgqueue.models.slices import has_id
@@ -177,10 +178,11 @@ class JobAdmin(JobActionsAdmin, JobColumnsAdmin):
         access = access_for(self.get_queryset(request), {**request.GET.dict(), SEARCH_VAR: search.text})
         limit, reach = self.paginator.limit, reach_of(request)
         if selects_across(request):
-            limit = MAX_CHANGED_MATCHES + 1
-            reach = EVERYWHERE._replace(seconds=ACTION_SEARCH_SECONDS) if OLDER_VAR in request.GET else EVERYWHERE
+            limit, reach = MAX_CHANGED_MATCHES + 1, EVERYWHERE
             if action := ACTIONS.get(request.POST.get("action", "")):
                 jobs = jobs.filter(status__in=action.from_statuses)
+            if OLDER_VAR in request.GET and Status.DONE in possible_statuses(jobs):
+                reach = reach._replace(seconds=ACTION_SEARCH_SECONDS)
         elif "action" in request.POST:  # A second search might not get as far as the jobs that the user has selected.
             jobs, reach = jobs.filter(pk__in=list(filter(is_id, selected_ids(request)))), EVERYWHERE
         if access is Access.FILTERED_INDEX:

@@ -8,6 +8,7 @@ prefers the primary key. Commands, actions and the admin filter jobs as usual, a
 - `Candidates`, to go through them in the order of their IDs.
 """
 
+import re
 import time
 from bisect import bisect_right
 from collections.abc import Callable, Iterator
@@ -15,6 +16,7 @@ from contextlib import contextmanager
 from typing import Self, TypeVar
 
 from django.apps import apps
+from django.core.exceptions import EmptyResultSet
 from django.db import OperationalError, connections, models
 
 from django_pgqueue.core.states import Status
@@ -58,6 +60,18 @@ def without_done_index(jobs: Jobs) -> Jobs:
     return conditions.without_status_indexes(jobs) if Status.DONE in conditions.possible_statuses(jobs) else jobs
 
 
+def uses_projects_index(jobs: models.QuerySet) -> bool:
+    """Return whether the planner would find *jobs* through an index that the project has added, as on the metadata."""
+    try:
+        sql, parameters = jobs.values("pk").query.get_compiler(jobs.db).as_sql()
+    except EmptyResultSet:
+        return False
+    with connections[jobs.db].cursor() as cursor:
+        cursor.execute(f"EXPLAIN (FORMAT YAML) {sql}", parameters)
+        names = re.findall(r'Index Name: "(.*)"', cursor.fetchone()[0])
+    return any(not (name.startswith("pgqueue_") or name.endswith("_pkey")) for name in names)
+
+
 def newest_done_jobs(using: str) -> dict[str, int] | None:
     """Return the ID of each task's newest done job, by its path, or ``None`` while the index is missing."""
     if not done_jobs.is_indexed(connections[using]):
@@ -82,6 +96,7 @@ class Candidates:
         self._sign = -1 if newest_first else 1
         self._paths = conditions.tasks_if_done(jobs)
         self._attempt = None if self._paths == set() else conditions.required_attempt(jobs)
+        self._first_position, self._last_position = sorted(map(self._position, conditions.id_bounds(jobs)))
         self._kept: list[int] | None = None
         self._has_kept_all = True
         self.reads_table = False
@@ -103,7 +118,10 @@ class Candidates:
 
     def after(self, job_id: int | None, count: int) -> list[int]:
         """Return the next *count* IDs after *job_id*, or from the start. There are fewer only at the end."""
-        start = -self._sign * MAX_ID if job_id is None else job_id
+        position = max(-MAX_ID if job_id is None else self._position(job_id), self._first_position - 1)
+        return [pk for pk in self._next(position * self._sign, count) if self._position(pk) <= self._last_position]
+
+    def _next(self, start: int, count: int) -> list[int]:
         if not self.reads_table:
             if (ids := unless_timed_out(self._jobs.db, lambda: self._from_indexes(start, count))) is not None:
                 return ids

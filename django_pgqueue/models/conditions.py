@@ -13,10 +13,10 @@ from django.db import models
 from django.db.models import expressions, functions, lookups
 from django.db.models.sql.where import AND, OR, NothingNode, WhereNode
 
-from django_pgqueue.core.states import FINISHED, Status
+from django_pgqueue.core.states import LIVE, Status
 from django_pgqueue.functions import ClockTimestamp, OwnRowExpression
 
-from .slices import IdList, has_id
+from .slices import MAX_ID, IdList, has_id
 
 Jobs = TypeVar("Jobs", bound=models.QuerySet)
 Values = set[Any] | None  # None if any value is possible
@@ -72,7 +72,7 @@ def _is_of_own_row(node: Any) -> bool:
 
 
 def possible_statuses(jobs: models.QuerySet) -> set[str]:
-    found = _possible_values(jobs.query.where, lambda node: _compared_values(jobs, node, "status"))
+    found = _possible_values(jobs.query.where, lambda node: _statuses(jobs, node))
     return set(Status.values) if found is None else found
 
 
@@ -80,10 +80,9 @@ def tasks_if_done(jobs: models.QuerySet) -> Values:
     """Return the paths that the done ones among *jobs* can have. The set is empty if none can be done."""
 
     def paths(node: Any) -> Values:
-        statuses = _compared_values(jobs, node, "status")
-        return (
-            set() if statuses is not None and Status.DONE not in statuses else _compared_values(jobs, node, "task_path")
-        )
+        if (statuses := _statuses(jobs, node)) is not None and Status.DONE not in statuses:
+            return set()
+        return _compared_values(jobs, node, "task_path")
 
     return _possible_values(jobs.query.where, paths)
 
@@ -105,33 +104,61 @@ def required_attempt(jobs: models.QuerySet) -> models.Q | None:
     return next((each.attempt for each in operands if isinstance(each, WithAttempt)), None)
 
 
-def lowest_id(jobs: models.QuerySet) -> int | None:
-    """Return the bound of a filter ``pk__gte``, as the admin adds for a period."""
-    on_id = (node for node in _required(jobs.query.where) if _column(jobs, node) == "id")
-    return max((node.rhs for node in on_id if node.lookup_name == "gte" and isinstance(node.rhs, int)), default=None)
+def id_bounds(jobs: models.QuerySet) -> tuple[int, int]:
+    """Return a range, including its ends, that has the IDs of all *jobs*."""
+    lower, upper = [-MAX_ID], [MAX_ID]
+    for node in _required(jobs.query.where):
+        if _column(jobs, node) == "id":
+            match node.lookup_name, node.rhs:
+                case "gt" | "gte", int(first):
+                    lower.append(first)
+                case "lt" | "lte", int(last):
+                    upper.append(last)
+                case "range", [int(first), int(last)]:
+                    lower.append(first)
+                    upper.append(last)
+    return min(max(lower), MAX_ID), max(min(upper), -MAX_ID)
 
 
 def has_selective_index(jobs: models.QuerySet) -> bool:
-    """Return whether *jobs* are selected by ID, or are unfinished and selected by their job key or group."""
-    columns = {
-        _column(jobs, node)
-        for node in _required(jobs.query.where)
-        if isinstance(node, lookups.Exact | lookups.In) and _is_of_own_row(node)
-    }
-    has_key = "lane" in columns or {"task_path", "job_key"} <= columns
-    return "id" in columns or (has_key and possible_statuses(jobs).isdisjoint(FINISHED))
+    """Return whether *jobs* are selected by ID, or by a job key or group in the statuses that their indexes have."""
+
+    def is_given(column: str) -> bool:
+        def mark(node: Any) -> Values:
+            is_equality = isinstance(node, lookups.Exact | lookups.In) and _column(jobs, node) == column
+            return set() if is_equality and _is_of_own_row(node) else None
+
+        return _possible_values(jobs.query.where, mark) is not None
+
+    # The planner knows only the statuses that a filter lists.
+    statuses = _possible_values(jobs.query.where, lambda node: _compared_values(jobs, node, "status")) or {*Status}
+    return (
+        is_given("id")
+        or (statuses <= {*LIVE} and is_given("task_path") and is_given("job_key"))
+        or (statuses <= {*LIVE} - {Status.HELD} and is_given("lane"))
+    )
 
 
-def _possible_values(node: Any, of_lookup: Callable[[Any], Values]) -> Values:
-    """Combine the values that each lookup in *node* allows."""
-    if not isinstance(node, WhereNode):
-        return of_lookup(node)
-    known = [values for child in node.children if (values := _possible_values(child, of_lookup)) is not None]
-    if node.negated or not known:
+def _possible_values(node: Any, of_condition: Callable[[Any], Values]) -> Values:
+    """Combine the values that each lookup or negation in *node* allows."""
+    if not isinstance(node, WhereNode) or node.negated:
+        return of_condition(node)
+    known = [values for child in node.children if (values := _possible_values(child, of_condition)) is not None]
+    if not known:
         return None
     if node.connector == AND:
         return set.intersection(*known)
     return set.union(*known) if node.connector == OR and len(known) == len(node.children) else None
+
+
+def _statuses(jobs: models.QuerySet, node: Any) -> Values:
+    """Return the statuses that the lookup or negation *node* allows."""
+    if isinstance(node, WhereNode):
+        excluded = _compared_values(jobs, node.children[0], "status") if len(node.children) == 1 else None
+        return None if excluded is None else set(Status.values) - excluded
+    if type(node) is lookups.IsNull and node.rhs is True and _column(jobs, node) == "finished_at":
+        return {status.value for status in LIVE}  # by the table's constraint
+    return _compared_values(jobs, node, "status")
 
 
 def _compared_values(jobs: models.QuerySet, node: Any, column: str) -> Values:

@@ -11,10 +11,11 @@ from typing import NamedTuple
 from django.db import models
 
 from django_pgqueue.core import clock
+from django_pgqueue.core.states import Status
 
 from . import conditions, slices
 from .candidates import Candidates, without_done_index
-from .statuses import DEPENDENT, IN_GROUP, PENDING, index_scans
+from .statuses import index_ranges, index_scans
 
 STEP_ROWS = 10_000  # in a part that consists of candidates, or after which the time is checked
 
@@ -71,7 +72,7 @@ def newest_ids(jobs: models.QuerySet, limit: int) -> list[int]:
 
 def scan(jobs: models.QuerySet, limit: int | None, reach: Reach, find: Finder = _newest) -> SearchResult:
     """Return up to *limit* of the matches that *find* sees in *jobs*, newest first."""
-    deadline, lowest_id = clock.now() + reach.seconds, conditions.lowest_id(jobs)
+    deadline, lowest_id = clock.now() + reach.seconds, conditions.id_bounds(jobs)[0]
     # Finding the candidates reads the whole backlog, which an ordinary list does only for a task.
     candidates = Candidates.of(jobs, newest_first=True) if reach.everywhere or conditions.names_a_task(jobs) else None
     if not reach.everywhere and reach.last_id is not None and _fit_one_slice(jobs, candidates):
@@ -82,8 +83,9 @@ def scan(jobs: models.QuerySet, limit: int | None, reach: Reach, find: Finder = 
         ids += find(part.jobs, None if limit is None else limit - len(ids))
         searched += part.size
         if len(ids) == limit:
-            return SearchResult(ids)
-        if part.next_id is None or (lowest_id is not None and part.next_id < lowest_id):
+            is_continued = reach.everywhere and reach.last_id is not None
+            return SearchResult(ids, True, ids[-1] - 1) if is_continued else SearchResult(ids)
+        if part.next_id is None or part.next_id < lowest_id:
             break
         if clock.now() >= deadline or (searched >= slices.SLICE_ROWS and not reach.everywhere):
             return SearchResult(ids, is_partial=True, next_id=part.next_id)
@@ -123,10 +125,10 @@ def _slice_of_table(jobs: models.QuerySet, last_id: int | None, size: int) -> _P
 
 
 def _has_large_backlog(jobs: models.QuerySet) -> bool:
-    """Return whether more than a slice of jobs are pending, or blocked, and *jobs* may be among them."""
-    table, statuses = slices.whole_table(jobs), conditions.possible_statuses(jobs)
-    ranges = [table.filter(each.condition).order_by(*each.ordering) for each in (PENDING, IN_GROUP, DEPENDENT)]
-    if not (ranges := [rows for rows in ranges if conditions.possible_statuses(rows) <= statuses]):
+    """Return whether more than a slice of jobs are in one of the statuses of *jobs*, apart from done ones."""
+    table = slices.whole_table(jobs).order_by()
+    if not (statuses := sorted(conditions.possible_statuses(jobs) - {Status.DONE, Status.RUNNING})):
         return False
     with index_scans(jobs.db):
+        ranges = (table.filter(each.condition) for status in statuses for each in index_ranges(status, jobs.db))
         return any(slices.count(rows, slices.SLICE_ROWS + 1) > slices.SLICE_ROWS for rows in ranges)

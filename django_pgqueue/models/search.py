@@ -21,14 +21,14 @@ from django_pgqueue import registry
 from django_pgqueue.core.errors import storable_text
 from django_pgqueue.core.masking import MASK, leaves
 from django_pgqueue.core.states import Status
-from django_pgqueue.functions import OwnRowSubquery
+from django_pgqueue.functions import OwnRowExpression, OwnRowSubquery
 
 from . import slices
 from .calls import CALL_COLUMNS, PREVIEW_BYTES, UNREADABLE, Call, call_of, with_json_text
 from .candidates import newest_done_jobs
 from .conditions import WithAttempt, by_ids, tasks_if_done
 from .jobs import JobAttempt
-from .scans import NEWEST, Reach, SearchResult, scan
+from .scans import EVERYWHERE, NEWEST, Reach, SearchResult, scan
 from .slices import whole_table
 from .task_paths import task_paths
 
@@ -115,6 +115,8 @@ class Search:
             return SearchResult(self._scan(jobs, limit))
         is_continued = reach.everywhere and reach.last_id is not None
         by_id = [] if is_continued else self._by_id(jobs)[:limit]
+        if reach == EVERYWHERE:  # One statement may search a whole backlog, so that few candidates remain.
+            jobs = self._possible_matches(jobs) if (exact := self.exact(jobs)) is None else exact
         found = scan(jobs, None if limit is None else limit - len(by_id), reach, self._scan)
         return found._replace(ids=sorted(by_id + found.ids, reverse=True))
 
@@ -131,9 +133,12 @@ class Search:
             return sorted(exact.order_by().values_list("pk", flat=True), reverse=True)[:limit]
         return list(islice(self._matching_ids(jobs), limit))
 
-    def _matching_ids(self, jobs: models.QuerySet) -> Iterator[int]:
+    def _possible_matches(self, jobs: models.QuerySet) -> models.QuerySet:
         has_words = Q(*(IRegex(_searched_text(), word.sql_pattern) for word in self._words[:MAX_WORDS]))
-        rows = jobs.filter(has_words | Q(job_key=self._key)).order_by()
+        return jobs.filter(has_words | Q(job_key=self._key))
+
+    def _matching_ids(self, jobs: models.QuerySet) -> Iterator[int]:
+        rows = self._possible_matches(jobs).order_by()
         if self._id is not None:
             rows = rows.exclude(pk=self._id)
         candidates = sorted(rows.values_list("pk", "task_path"), reverse=True)
@@ -227,11 +232,15 @@ def _in_group(jobs: models.QuerySet, lane: str) -> models.QuerySet:
     return jobs.none() if any(call_of(job).scrub(lane) != lane for job in sample) else rows
 
 
+class _OwnRowFunc(OwnRowExpression, models.Func):
+    pass
+
+
 def _searched_text() -> models.Func:
     template = f"CASE WHEN pg_column_size(%(expressions)s) <= {PREVIEW_BYTES} THEN %(expressions)s END"
     documents = [models.Func(column, template=template) for column in ("args", "kwargs", "metadata")]
     columns = ("task_path", "job_key", "last_error", *documents)
-    return models.Func(*columns, template="concat_ws(' ', '', %(expressions)s, '')", output_field=models.TextField())
+    return _OwnRowFunc(*columns, template="concat_ws(' ', '', %(expressions)s, '')", output_field=models.TextField())
 
 
 def _values_named(name: str, call: Call) -> Iterator[Any]:

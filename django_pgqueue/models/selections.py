@@ -22,10 +22,18 @@ from django.db.models import expressions
 from django_pgqueue.core.states import Status
 
 from . import slices
-from .candidates import Candidates, unless_timed_out, without_done_index
-from .conditions import by_ids, depends_only_on_own_row, has_selective_index, without_status_indexes
+from .candidates import Candidates, unless_timed_out, uses_projects_index, without_done_index
+from .conditions import (
+    by_ids,
+    depends_only_on_own_row,
+    has_selective_index,
+    possible_statuses,
+    tasks_if_done,
+    without_status_indexes,
+)
 from .limits import DeferredCall
 from .slices import MAX_ID, has_id, whole_table
+from .statuses import in_statuses
 
 Batch = dict[int, str]  # The status in which each job was selected, by id.
 Row = tuple[int, str]  # One item of a batch.
@@ -89,12 +97,13 @@ class Selection:
     def _snapshot(self) -> _Snapshot:
         # Compiled on its own: a filter would change what a window sees, and in a subquery Django renames the table.
         # A union can be ordered by the status only if that is selected.
+        query = self._queryset.values("pk", "status", *self._queryset.query.distinct_fields).query
+        # This only repeats the statuses, in a form that matches the indexes.
+        is_plain = not (query.combinator or query.where.contains_over_clause or query.where.contains_aggregate)
+        if is_plain and Status.DONE not in (statuses := possible_statuses(self._queryset)):
+            query.add_q(in_statuses(statuses))
         try:
-            sql, parameters = (
-                self._queryset.values("pk", "status", *self._queryset.query.distinct_fields)
-                .query.get_compiler(self._table.db)
-                .as_sql()
-            )
+            sql, parameters = query.get_compiler(self._table.db).as_sql()
         except EmptyResultSet:
             return _Snapshot([], 0)
         ids = expressions.RawSQL(f"SELECT selected_id FROM ({sql}) AS selected (selected_id)", parameters)
@@ -131,6 +140,8 @@ class _Reader:
         ids, rows = self._read_step()
         if len(ids) == self._size:
             self._jobs = self._jobs.filter(exists_already(self._jobs))
+            if self._candidates is not None and tasks_if_done(self._jobs) and uses_projects_index(self._jobs):
+                self._candidates = None  # That index may spare the rest of a long history.
         yield from rows
         while len(ids) == self._size:
             self._last_id = ids[-1]

@@ -103,3 +103,22 @@ def test_a_tasks_name_also_finds_its_former_module_and_that_job_key(admin, monke
     recent = make_job("done", job_key="nothing")
 
     assert shown_ids(admin.get(f"{LIST}?q=nothing")) == [job.pk for job in (recent, *old[::-1])]
+
+
+def test_a_continued_page_that_is_full_can_be_continued_too(admin, matches, monkeypatch):
+    monkeypatch.setattr(changelist.CappedPaginator, "limit", 1)
+
+    page = admin.get(f"{LIST}?q=needle&older={matches[2]}")
+
+    assert "leaves out" in text_of(page) and "covers those of any age" in text_of(page)
+    assert shown_ids(page) + shown_ids(admin.get(LIST + next_query(page))) == matches[2:4]
+
+
+def test_a_subclass_can_add_matches_to_a_search(admin, monkeypatch):
+    def widened(self, request, queryset, term, search=JobAdmin.get_search_results):
+        return search(self, request, queryset, term)[0] | queryset.filter(queue_name=term), False
+
+    monkeypatch.setattr(JobAdmin, "get_search_results", widened)
+    first, second, _ = make_job(args=["slow"]), make_job(queue_name="slow"), make_job()
+
+    assert shown_ids(admin.get(f"{LIST}?q=slow")) == [second.pk, first.pk]

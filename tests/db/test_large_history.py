@@ -5,11 +5,13 @@ from contextlib import contextmanager
 
 import pytest
 from django.db import connection, transaction
+from django.db.models import Q
 from django.test.utils import CaptureQueriesContext
 
 from django_pgqueue.admin import changelist, filters
 from django_pgqueue.db import pruning
 from django_pgqueue.models import Job, candidates, querysets, scans, slices
+from django_pgqueue.models.statuses import index_scans
 from tests.commands.conftest import pgqueue  # noqa: F401
 from tests.support.admin_pages import LIST, make_attempt, make_job, messages_of, run_action, shown_ids, text_of
 from tests.support.app.tasks import add, nothing
@@ -73,6 +75,15 @@ def _small_slices(history, monkeypatch):
     monkeypatch.setattr(changelist, "COUNTED_ROWS", 100)
     monkeypatch.setattr(changelist, "NEWEST_ROWS", 100)
     monkeypatch.setattr(changelist.CappedPaginator, "limit", 100)
+
+
+@pytest.fixture(autouse=True)
+def _no_dead_entries(history, db):
+    """Earlier tests have rolled back many rows. An index scan marks their entries, so that they aren't counted."""
+    with index_scans("default"):
+        for status in ("pending", "held", "failed"):
+            Job.objects.filter(status=status).count()
+        list(Job.objects.order_by("-pk")[:10])
 
 
 @contextmanager
@@ -192,3 +203,38 @@ def test_a_large_backlog_is_read_only_a_few_times(pgqueue, monkeypatch, kept_ids
 
     with reading_at_most(4_000 * 12):
         assert pgqueue("hold", "--status", "pending") == "4001 held\n"
+
+
+def test_an_action_uses_whatever_narrows_its_queryset():
+    middle, frequent = Job.objects.order_by("pk").first().pk + DONE // 2, Job.objects.filter(task_path=FREQUENT)
+    for name, jobs in {
+        "range": frequent.filter(pk__range=(middle, middle + 99)),
+        "bounds": frequent.filter(pk__gt=middle, pk__lt=middle + 99),
+        "two IDs": frequent.filter(Q(pk=middle) | Q(pk=middle + 1)),
+        "not done": Job.objects.exclude(status="done"),
+        "unfinished": Job.objects.filter(finished_at=None),
+        "group": Job.objects.filter(lane="order:1", status__in=["blocked", "held"]),
+    }.items():
+        total = jobs.count()
+        with reading_at_most(FEW, name):
+            assert sum(jobs.hold()) == total
+
+
+def test_an_action_uses_an_index_that_the_project_has_added():
+    make_job("done", job_key="booking:7")
+    run_sql("CREATE INDEX ON django_pgqueue_job (job_key) WHERE job_key IS NOT NULL")
+    run_sql("ANALYZE django_pgqueue_job (job_key)")
+
+    with reading_at_most(FEW):
+        assert Job.objects.filter(task_path=FREQUENT, job_key="booking:7").hold().skipped == 1
+
+
+@pytest.mark.parametrize(("status", "action"), [("pending", "hold"), ("failed", "discard")])
+def test_many_other_jobs_in_a_status_slow_neither_its_list_nor_a_search(pgqueue, monkeypatch, status, action):  # noqa: F811
+    monkeypatch.setattr(candidates, "MAX_KEPT_IDS", 500)
+    fill(4_000, status)
+
+    with reading_at_most(3_000):
+        assert len(pgqueue("list", "--status", status).splitlines()) == 20
+    with reading_at_most(FEW):
+        assert pgqueue(action, "--status", status, "--search", "needle").startswith("1 ")
