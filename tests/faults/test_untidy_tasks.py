@@ -281,8 +281,8 @@ def test_a_detached_server_outlives_the_interrupted_job_that_started_it(start_wo
     try:
         cancel_running(result.id)
 
-        wait_until(lambda: not is_alive(child) and not is_alive(pids["plain"]), "the child to exit")
-        assert is_alive(pids["session"]) and is_alive(pids["group"])
+        wait_until(lambda: not any(map(is_alive, [child, pids["plain"], pids["group"]])), "the child to exit")
+        assert is_alive(pids["session"])
     finally:
         for pid in filter(is_alive, pids.values()):
             os.kill(pid, signal.SIGKILL)

@@ -48,9 +48,9 @@ class Process(NamedTuple):
 
     @property
     def is_detached(self) -> bool:
-        """Whether it has left the worker's process group, as a server does that other processes may be using."""
+        """Whether it has left the worker's session, like a shared server. ``timeout`` only starts a process group."""
         with suppress(OSError):  # It has just exited.
-            return unix.os.getpgid(self.pid) != unix.os.getpgid(0)
+            return unix.os.getsid(self.pid) != unix.os.getsid(0)
         return False
 
 
