@@ -106,12 +106,19 @@ class Declined(ConnectionError):
         super().__init__(f"{code} {text}")
 
 
-@pytest.mark.parametrize("error_class", [PermissionError, Declined])
+class Refused(Exception):
+    """Nor can this, and it has no base class that Celery could use instead."""
+
+    def __init__(self, code, text):
+        super().__init__(f"{code} {text}")
+
+
+@pytest.mark.parametrize("error_class", [PermissionError, Declined, Refused])
 def test_retries_and_the_last_attempt_are_recorded_as_one_cause(define, error_class):
     def pay(self):
         raise error_class(402, "no funds")
 
-    result = define(pay, autoretry_for=[OSError], max_retries=2, default_retry_delay=0).delay()
+    result = define(pay, autoretry_for=[error_class], max_retries=2, default_retry_delay=0).delay()
 
     run_jobs()
 

@@ -25,7 +25,6 @@ import celery
 from celery import exceptions, signals, states
 from celery.app import trace
 from celery.app.task import Context as RequestContext
-from celery.utils.serialization import get_pickleable_exception
 from celery.worker.request import Request
 from celery.worker.state import task_ready
 from django import db
@@ -312,13 +311,8 @@ def _has_signature(value: object, task_name: str) -> bool:
 
 
 def _original_error(request: exceptions.Retry) -> BaseException | None:
-    """Return the exception for which the task retries. Celery replaces one that can't be pickled with a copy."""
-    given, handled = request.exc, request.__context__
-    if handled is not None and getattr(given, "__traceback__", None) is None:
-        copy = get_pickleable_exception(handled)
-        if copy is not handled and type(copy) is type(given):
-            return handled
-    return given
+    """Return the exception for which the task retries. If it can't be pickled, ``exc`` is only a substitute."""
+    return next((each for each in request.args[1:2] if isinstance(each, BaseException)), request.exc)
 
 
 def _is_in_future(moment: datetime) -> bool:
