@@ -5,6 +5,7 @@ import re
 import tomllib
 from contextlib import ExitStack
 from importlib import import_module
+from unittest import mock
 
 import celery
 import pytest
@@ -13,9 +14,12 @@ from celery.worker.control import Panel
 from django.core.checks import ERROR, run_checks
 from django.db import connection
 
+from django_pgqueue import schedules
+from django_pgqueue.contrib.celery import beat
 from django_pgqueue.contrib.celery.checks import TESTED_VERSIONS, check_settings
 from django_pgqueue.contrib.celery.conf import ignored_broker_setting
 from django_pgqueue.monitoring.doctor import examine, examine_sources
+from tests.support.app.tasks import nothing
 from tests.support.documents import ROOT
 from tests.support.helpers import backend, enqueue, run_sql
 from tests.support.roles import worker_role as worker_role
@@ -205,9 +209,17 @@ def test_beat_entries_are_not_examined_while_celery_beat_runs_them(app, changes)
 
 def test_checking_only_the_tasks_reports_the_beat_entries_that_do_not_run(app):
     entry = {"task": f"{TASKS}.add", "args": [1, 2], "schedule": 60}
-    app.conf.beat_schedule = {"fine": entry, "fast": entry | {"schedule": 0.1}, "gone": entry | {"task": "mail.gone"}}
+    others = {"fast": entry | {"schedule": 0.1}, "of another service": entry | {"task": "mail.send"}}
+    app.conf.beat_schedule = {"fine": entry, "taken": entry, **others}
+    beat.declare_schedules.cache_clear()
+    try:
+        with mock.patch.dict(schedules.declared, clear=True):
+            schedules.schedule("@daily", name="taken")(nothing)
 
-    assert [problem.text.split()[3] for problem in examine_sources("default")] == ["'fast'", "'gone'"]
+            assert [problem.text.split()[3] for problem in examine_sources("default")] == ["'taken'", "'fast'"]
+            assert "'taken'" in differences("W004")
+    finally:
+        beat.declare_schedules.cache_clear()
 
 
 @pytest.mark.parametrize("attributes", [{"queue": "email"}, {"acks_on_failure_or_timeout": False}, {"run": print}])

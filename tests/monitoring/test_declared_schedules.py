@@ -1,6 +1,7 @@
 """No schedule in the code is left out without a report that names the remedy."""
 
 import sys
+from importlib import import_module
 from unittest import mock
 
 import pytest
@@ -104,3 +105,13 @@ def test_the_check_finds_the_tasks_of_subpackages(install):
     named = [each.msg.split()[3] for each in check_schedules_are_imported() if "billing" in each.msg]
 
     assert named == ["billing.a.tasks", "billing.b.c.tasks", "billing.b.tasks.late"]
+
+
+def test_doctor_fails_only_if_it_is_certain_that_no_task_imports_a_schedule(install, pgqueue, settings):
+    install({"reports.py": module(), "optional.py": module(), "tasks.py": "if False: from . import optional"})
+
+    assert "billing.reports do not run" in pgqueue("doctor", "--tasks", code=1)
+    import_module("billing.reports")
+    assert "billing.reports probably do not run" in pgqueue("doctor", "--tasks")
+    settings.SILENCED_SYSTEM_CHECKS = ["django_pgqueue.W005"]
+    assert pgqueue("doctor", "--tasks") == "No problems found.\n"

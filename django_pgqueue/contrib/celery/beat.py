@@ -68,11 +68,12 @@ def entries_of(app: Celery) -> dict[str, Mapping[str, Any]]:
 
 
 @cache
-def declare_schedules(app: Celery) -> None:
-    """Declare a native schedule for each entry of *app*. One that can't be translated is logged and left out."""
+def declare_schedules(app: Celery) -> dict[str, Exception]:
+    """Declare a native schedule for each entry of *app*. Log and return the errors of those that are left out."""
+    errors: dict[str, Exception] = {}
     options = get_options()
     if not is_broker(app) or not options.schedules:
-        return
+        return errors
     if warning := scheduler_warning(app):
         logger.warning("%s %s", warning, SCHEDULER_HINT)
     for name, fields in entries_of(app).items():
@@ -84,6 +85,8 @@ def declare_schedules(app: Celery) -> None:
             schedule(expression, name=name, args=args, kwargs=kwargs, overlap=True, **timing)(task)
         except (Untranslatable, InvalidTask) as error:
             logger.error("The beat entry %r does not run. %s", name, error)
+            errors[name] = error
+    return errors
 
 
 def call_of_tick(app: Celery, args: list[Any], kwargs: dict[str, Any], metadata: dict[str, Any]) -> tuple[Any, Any]:

@@ -102,15 +102,14 @@ def list_differences(
     except Exception as error:
         text = f"The Celery tasks cannot be loaded, so none of them runs: {error!r}"
         return [] if only_tasks else [Error(text, id=f"{PREFIX}.E004")]  # ``doctor --tasks`` reports that itself.
-    runs_schedules = is_broker(app) and options.schedules
     if only_tasks:
-        return list(_unusable_entries(app, options)) if runs_schedules else []
+        return [untranslatable(*each) for each in beat.declare_schedules(app).items()]
     tasks = {name: task for name, task in sorted(app.tasks.items()) if not name.startswith("celery.")}
     found = [*_broker(app, options), *_settings(app), *_tasks(tasks), *_unable_tasks(app, tasks, options)]
     found += [*_locks(app, tasks), *_progress(app, tasks), *_signals(options), *_bootsteps(app), *_commands()]
     found += [*_serializers(app, tasks), *_payloads(app, options), *_priorities(app, options, databases or ())]
     found += _lock_stores(tasks)
-    if runs_schedules:
+    if is_broker(app) and options.schedules:
         found += _schedules(app, options)
     return [message for message in found if message not in reported]
 
@@ -335,7 +334,14 @@ def _does_more_than_init(step: Any) -> bool:
 def _schedules(app: Celery, options: Options) -> Iterator[CheckMessage]:
     yield from scheduler(app)  # importing the tasks may have wrapped it
     entries = beat.entries_of(app)
-    yield from _unusable_entries(app, options)
+    for name, fields in entries.items():
+        try:
+            beat.check_entry(app, name, fields, options)
+        except beat.Untranslatable as error:
+            yield untranslatable(name, error)
+        else:
+            if left_out := beat.declare_schedules(app).get(name):  # Another schedule has its name.
+                yield untranslatable(name, left_out)
     if apps.is_installed("django_celery_beat"):
         try:
             for name in beat.disabled_entries(entries):
@@ -351,14 +357,6 @@ def _schedules(app: Celery, options: Options) -> Iterator[CheckMessage]:
                 hint="Stop celery beat, or they would run twice, and run `manage.py pgqueue_import_beat`.",
                 id=f"{PREFIX}.W008",
             )
-
-
-def _unusable_entries(app: Celery, options: Options) -> Iterator[CheckMessage]:
-    for name, fields in beat.entries_of(app).items():
-        try:
-            beat.check_entry(app, name, fields, options)
-        except beat.Untranslatable as error:
-            yield untranslatable(name, error)
 
 
 def _listed(names: list[str]) -> str:
