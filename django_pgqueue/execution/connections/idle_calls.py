@@ -62,8 +62,8 @@ def call_in_idle_session(wrapper: BaseDatabaseWrapper, call: str, values: Mappin
         count = session_pool.run_in_idle_session(
             wrapper, ALONE_SQL + sql, values, may_log_in=_may_log_in[wrapper.alias], is_needed=is_needed
         )
-    except (psycopg.OperationalError, psycopg.errors.ReadOnlySqlTransaction):
-        return None  # A lock, a failed connection or a standby says nothing about the next job.
+    except psycopg.OperationalError:  # A lock or a failed connection, which says nothing about the next job.
+        return None
     except psycopg.Error as error:  # A trigger may need a setting of the project's, or the function may be gone.
         logger.info(
             "Tasks now start in a session that Django has set up, because an idle one failed: %s",
