@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import threading
 from datetime import timedelta
 
 import pytest
@@ -329,12 +330,20 @@ def test_async_context_error_suggests_arun_jobs():
 
 @pytest.mark.django_db
 def test_an_exit_in_a_gathered_coroutine_fails_only_its_job(monkeypatch):
+    loops, escaped = [], []
+
     async def leave():
+        loops.append(asyncio.get_running_loop())
         raise SystemExit(1)
 
+    def resume_loop(failure):  # If the exit has ended the loop's thread, run_jobs() would wait forever.
+        escaped.append(failure.exc_value)
+        threading.Thread(target=loops[0].run_forever, name="resumed-loop", daemon=True).start()
+
+    monkeypatch.setattr(threading, "excepthook", resume_loop)
     monkeypatch.setitem(tasks.ACTS, "exit", lambda: asyncio.gather(leave()))
     tasks.act_async.using(max_attempts=1).enqueue("exit")
 
     run_jobs()
 
-    assert Job.objects.get().status == "failed"
+    assert (Job.objects.get().status, escaped) == ("failed", [])

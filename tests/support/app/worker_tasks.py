@@ -311,7 +311,7 @@ def fork_and_call_sync_code():
         thread = threading.Thread(target=function)
         thread.start()
         thread.join()
-    forked.join(20)
+    forked.join(5)
     return forked.kill() if forked.exitcode is None else forked.exitcode
 
 

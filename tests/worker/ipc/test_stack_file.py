@@ -7,7 +7,7 @@ from django_pgqueue import NoStack
 from django_pgqueue.models import Job, Worker
 from tests.support.app import long_tasks, worker_tasks
 from tests.support.helpers import enqueue, wait_until
-from tests.support.workers import barrier
+from tests.support.workers import barrier, listener, wait_for_mark
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -66,7 +66,11 @@ def test_job_that_is_not_running_has_no_stack(monkeypatch):
 
 def test_the_job_of_each_child_has_a_stack(start_worker):
     start_worker("--processes", "2", "--concurrency", "1").wait_ready()
+    wait_until(listener, "a listener")
     with barrier(7):
         jobs = [started_job(worker_tasks.mark_and_wait_for.enqueue(note, 7)) for note in "ab"]
+        for note in "ab":
+            wait_for_mark(note)
+        wait_until(Worker.objects.exists, "the row that carries the answer")
 
-        assert all(stack_with(job, "in mark_and_wait_for") for job in jobs)
+        assert all("in mark_and_wait_for" in job.stack() for job in jobs)
