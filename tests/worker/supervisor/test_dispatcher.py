@@ -8,6 +8,7 @@ import os
 import random
 import threading
 import time
+from contextlib import closing
 from datetime import timedelta
 from signal import SIGKILL, SIGTERM
 
@@ -45,6 +46,7 @@ from tests.support.helpers import (
     wait_until,
 )
 from tests.support.proxy import Proxy
+from tests.support.stand_ins import FakeChild
 from tests.support.workers import barrier, sleeping_supervisors, wait_for_mark, wait_for_status
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -360,6 +362,25 @@ class TestSeveralWorkers:
         enqueue(queue_name="slower")
         assert "claim" in slow.run_once()
 
+    @pytest.mark.parametrize("queue_name", ["email", "slow"])
+    def test_each_named_queue_notifies(self, worker, queue_name):
+        sleeper = worker("email", "slow").fall_asleep()
+
+        enqueue(queue_name=queue_name)
+
+        assert sleeper.run_once() == ["claim"]
+
+    @pytest.mark.parametrize(("names", "expected"), [(["slow", "email"], []), (["email", "urgent"], ["claim"])])
+    def test_a_worker_relies_on_a_leader_only_if_all_their_queues_are_the_same(self, worker, names, expected):
+        worker("email", "slow").fall_asleep()
+        second = worker(*names)
+        second.idles().run_once()
+        second.idles().run_once()
+
+        enqueue(queue_name=names[-1])
+
+        assert second.run_once() == expected
+
     def test_worker_with_many_queues_takes_the_lock_for_all(self, worker):
         many = worker(*(f"queue {n}" for n in range(50))).fall_asleep()
 
@@ -462,6 +483,35 @@ class TestLostConnections:
         assert sleeper.idles().run_once() == ["scan"]
         assert sleeper.sleeps()
         lost.close()
+
+    def test_reconnecting_terminates_the_lost_session_also_after_a_lock_wait(self, worker):
+        sleeper = worker().idles()
+        with in_flight():
+            sleeper.run_once()
+        sleeper.run_until_asleep()
+        with closing(sleeper.connection):
+            sleeper.dispatcher.close()
+            sleeper._session = Session("default", "test listener")
+
+            sleeper.connect()
+            sleeper.idles().run_once()
+
+            assert sleeper.dispatcher.locks.leader_since
+
+
+@pytest.mark.parametrize("idle_since", [0.0, 1.0], ids=["busy", "hung"])
+def test_one_idle_child_that_responds_keeps_its_worker_in_the_lead(worker, clock, idle_since):
+    sleeper, sibling = worker(), FakeChild()
+    sibling.set_vitals(idle_since=idle_since, database_ok_at=1.0)
+    sleeper.dispatcher._children.live = lambda: [sibling, sleeper]
+    began = clock.now
+
+    for _ in range(2):
+        sleeper.set_vitals(idle_since=clock.now, database_ok_at=clock.now)
+        sleeper.run_once()
+        clock.now += 2 * dispatcher_module.NO_RESPONSE_SECONDS
+
+    assert (sibling.vitals().leader_since, sleeper.vitals().leader_since) == (began, began)
 
 
 class TestOption:

@@ -94,6 +94,14 @@ def test_overdue_task_gets_the_grace_period_and_a_graceful_stop(child):
     assert "job 1" in hang.reason
 
 
+def test_the_task_with_the_earlier_deadline_is_blamed(child):
+    child.held = [holding(child.clock.now + 20, job_id=1), holding(child.clock.now + 10, job_id=2)]
+
+    hang, _ = child.advance(1000)
+
+    assert "job 2" in hang.reason
+
+
 def test_grace_period_starts_at_the_deadline_not_the_previous_check(child):
     """Otherwise the child, which keeps its own time, would wait for the task a second time."""
     child.held = [holding(child.clock.now + 10)]

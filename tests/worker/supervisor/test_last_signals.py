@@ -4,10 +4,13 @@ import pytest
 from django.db import connection
 
 from django_pgqueue.worker.ipc.process import ChildProcess
+from django_pgqueue.worker.ipc.protocol import MAX_CLAIMS_PER_LINE, SendTaskFinished
+from django_pgqueue.worker.supervisor import last_signals
 from django_pgqueue.worker.supervisor.last_signals import config_within, send_last_signals
 from tests.settings import database_url
 from tests.support.helpers import enqueue, wait_until, worker_config
 from tests.support.rows import unchanged
+from tests.support.stand_ins import FakeChild
 
 
 @pytest.mark.system
@@ -33,3 +36,13 @@ def test_it_claims_nothing_before_it_reads_the_command_to_stop(monkeypatch):
 )
 def test_it_imports_the_urls_only_with_ample_time(seconds, startup, imports_urls):
     assert config_within(seconds, worker_config(imports_urls=True), startup).imports_urls is imports_urls
+
+
+def test_it_is_told_of_more_dead_letters_than_fit_into_one_command(monkeypatch):
+    child, job_ids = FakeChild(), list(range(MAX_CLAIMS_PER_LINE + 1))
+    child.code = 0
+    monkeypatch.setattr(last_signals, "ChildProcess", lambda *arguments, **options: child)
+
+    send_last_signals(worker_config(), "worker", job_ids, lambda: True)
+
+    assert child.commands[:2] == [SendTaskFinished(job_ids[:-1]), SendTaskFinished(job_ids[-1:])]

@@ -4,10 +4,13 @@ import threading
 import time
 from urllib.parse import urlsplit
 
+import psycopg
 import pytest
 
-from django_pgqueue.db.base import CANCEL_CHANNEL
+from django_pgqueue.core.queues import Queues
+from django_pgqueue.db.base import CANCEL_CHANNEL, CHANNEL
 from django_pgqueue.db.client import connection as connection_module
+from django_pgqueue.db.monitoring.stacks import STACK_CHANNEL
 from django_pgqueue.models import Job
 from django_pgqueue.worker.ipc.claim_table import Vitals
 from django_pgqueue.worker.supervisor import idle_locks
@@ -41,6 +44,23 @@ def run_by_notification(*notes):
     for note in notes:
         leave_mark.enqueue(note)
         wait_until(lambda note=note: Mark.objects.filter(note=note).exists(), f"mark {note!r}")
+
+
+def test_all_notifications_that_arrive_together_are_handled():
+    events = []
+    thread = Listener(
+        worker_config(queues=Queues(("email",)), burst=True),  # A burst needs no locks to be woken.
+        FakeChildren(on_wake=lambda: events.append("wake")),
+        check_claims=lambda: events.append("check claims"),
+        show_stack=events.append,
+    )
+    arrived = [(CHANNEL, "slow"), (CHANNEL, "email"), (CANCEL_CHANNEL, ""), (STACK_CHANNEL, "1"), (STACK_CHANNEL, "2")]
+    thread._received += [psycopg.Notify(channel, payload, pid=7) for channel, payload in arrived]
+
+    thread._dispatch(own_pid=8)
+    thread.stop()
+
+    assert sorted(events) == ["1", "2", "check claims", "wake"]
 
 
 @pytest.mark.direct("inspects server sessions")
