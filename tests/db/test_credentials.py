@@ -195,6 +195,24 @@ def test_a_fetch_outside_djangos_connect_is_recognized(monkeypatch):
     assert confirm_credentials_outage(raised.value).alias == "default"
 
 
+def test_the_outage_of_a_second_database_is_recognized_and_not_taken_for_the_firsts(monkeypatch):
+    parameters = connection.get_connection_params()
+
+    def get_connection_params(self):
+        if self.alias == "other":
+            raise TimeoutError
+        return parameters
+
+    monkeypatch.setattr(DatabaseWrapper, "get_connection_params", get_connection_params)
+    with pytest.raises(TimeoutError) as raised:
+        connections["other"].get_connection_params()
+
+    failure = confirm_credentials_outage(ValueError("raised while handling it"), raised.value)
+
+    assert failure.alias == "other"
+    assert confirm_credentials_outage(failure, raised.value, alias="default") is None
+
+
 def test_an_invalid_setting_is_not_taken_for_a_failed_fetch(settings, monkeypatch):
     settings.USE_TZ = False
     monkeypatch.setitem(connection.settings_dict, "TIME_ZONE", "UTC")

@@ -240,3 +240,24 @@ def test_a_due_job_is_announced_beside_one_for_tomorrow():
         Job.objects.all().unhold()
 
         assert heard() == ["default"]
+
+
+def test_a_queue_with_only_jobs_for_tomorrow_is_not_announced_with_another():
+    insert("held", queue_name="today")
+    insert("held", queue_name="tomorrow", available_at=from_now(24 * HOUR))
+
+    with listening() as heard:
+        Job.objects.all().unhold()
+
+        assert heard() == ["today"]
+
+
+def test_a_worker_that_sleeps_on_another_schemas_table_causes_no_notification():
+    with listening(asleep=False) as heard, second_connection() as worker:
+        sql(worker, "CREATE TEMP TABLE django_pgqueue_job ()")
+        fall_asleep(worker)
+
+        enqueue()
+        sql(worker, "DROP TABLE pg_temp.django_pgqueue_job")
+
+        assert heard() == []

@@ -20,7 +20,7 @@ from django_pgqueue.testing import run_jobs
 from tests.support.app import model_tasks as tasks
 from tests.support.app.hook_tasks import pay
 from tests.support.app.models import Mark
-from tests.support.helpers import database_alias, run_sql, sql
+from tests.support.helpers import configured_alias, database_alias, run_sql, sql
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -188,3 +188,10 @@ def test_workers_close_djangos_pool_and_open_no_other():
         disable_django_pools()
 
         assert (run_sql("SELECT 1"), pool.closed, connection.pool) == ([(1,)], True, None)
+
+
+def test_workers_close_the_pool_of_a_second_database():
+    with configured_alias("second", pool={"min_size": 1}) as second, second.pool as pool:
+        disable_django_pools()
+
+        assert (pool.closed, second.pool) == (True, None)

@@ -353,6 +353,46 @@ def test_another_direct_address_protects_no_session(session, open_session):
     assert not is_open(task)
 
 
+@pytest.mark.parametrize("name", ["HOST", "PORT", "host", "hostaddr", "port", "service"])
+def test_an_alias_that_differs_in_one_setting_or_option_has_another_address(name):
+    with configured_alias("pooled") as pooled:
+        settings = pooled.settings_dict
+        (settings if name.isupper() else settings["OPTIONS"])[name] = "9999"
+
+        assert termination.other_aliases("default", {"another", settings["NAME"]}) == ["pooled"]
+
+
+def test_a_database_of_another_vendor_is_not_tested_for_pgpool():
+    with configured_alias("legacy") as legacy:
+        legacy.vendor, legacy.settings_dict["PORT"] = "mysql", 9999
+
+        assert termination.other_aliases("default", {legacy.settings_dict["NAME"]}) == []
+
+
+def test_a_harmless_alias_does_not_hide_one_that_may_be_pgpool(session, open_session):
+    claim()
+    task = open_session()
+    with configured_alias("replica") as replica, configured_alias("pooled") as pooled:
+        replica.settings_dict.update(HOST="127.0.0.1", PORT=free_port())
+        pooled.settings_dict.update(PORT="no number")
+
+        recover_dead(session)
+
+    assert is_open(task)
+
+
+def test_an_address_that_rejects_the_login_may_be_pgpool(session, open_session):
+    claim()
+    task = open_session()
+    with Proxy.to_database() as proxy, configured_alias("pooled") as pooled:
+        address = conninfo_to_dict(proxy.url)
+        pooled.settings_dict.update(HOST=address["host"], PORT=address["port"], USER="no_such_role")
+
+        recover_dead(session)
+
+    assert is_open(task)
+
+
 def test_a_server_that_does_not_respond_is_given_up(open_session):
     busy = open_session("recovery", autocommit=True)
 
@@ -445,10 +485,3 @@ def test_a_suspended_childs_locks_are_released(start_worker):
     expire_until_recovered(job_id)
 
     wait_for_status(job_id, "done")
-
-
-def test_another_port_of_the_same_host_is_another_address():
-    with configured_alias("pooled") as pooled:
-        pooled.settings_dict["PORT"] = 9999
-
-        assert termination.other_aliases("default", {pooled.settings_dict["NAME"]}) == ["pooled"]
