@@ -17,7 +17,7 @@ from django.db import connection, transaction
 from django.utils import timezone, translation
 from opentelemetry import propagate
 
-from django_pgqueue import task
+from django_pgqueue import Unavailable, task
 from django_pgqueue.compat import task_finished, task_started
 
 from .models import Mark
@@ -427,3 +427,8 @@ def lock_and_fork(context, key):
         with own.cursor() as cursor:
             cursor.execute(f"INSERT INTO {Mark._meta.db_table} (note, made_by) VALUES ('forked', '')")
     threading.Event().wait()
+
+
+@task
+def log_in_during_outage(password, api_key):
+    raise Unavailable(f"The provider rejects hunter2, {password} and {api_key}.")

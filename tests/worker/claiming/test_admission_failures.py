@@ -3,9 +3,11 @@
 import logging
 from contextlib import contextmanager
 
+import psycopg
 import pytest
 
 from django_pgqueue.models import Job, Worker
+from django_pgqueue.worker.claiming.admission_failures import AdmissionFailures
 from tests.support.app import tasks
 from tests.support.helpers import enqueue, enqueue_jobs, row, run_sql, second_connection, sql, wait_until
 from tests.support.limits import ORDER, enqueue_in
@@ -157,6 +159,17 @@ def test_a_lost_connection_is_not_blamed_on_admission(make_driver):
         driver.skip_pause()
 
         assert driver.run_once() > 0
+
+
+def test_a_lock_is_logged_only_if_it_lasts_and_then_once_a_minute(clock, caplog):
+    failures, warnings = AdmissionFailures(), []
+
+    for seconds in (0, 1, 9, 30, 31):
+        clock.now += seconds
+        failures.add(psycopg.errors.LockNotAvailable("lock timeout"))
+        warnings.append(caplog.text.count("A table is locked"))
+
+    assert warnings == [0, 0, 1, 1, 2]
 
 
 def waiting_job(table):

@@ -1,5 +1,7 @@
 """During a queue's outage, one job probes, the others wait, and other queues keep running."""
 
+from math import inf
+
 import pytest
 from django.db import connection
 
@@ -10,9 +12,11 @@ from django_pgqueue.db.controls import paused_queues
 from django_pgqueue.models import Job, JobAttempt, Pause
 from django_pgqueue.monitoring import health
 from django_pgqueue.problems import find_problems
+from django_pgqueue.worker.claiming.circuit_breaker import MAX_DELAY_SECONDS, CircuitBreaker
 from django_pgqueue.worker.ipc.protocol import RefreshPauses
-from tests.support.app import tasks
-from tests.support.helpers import actor, enqueue, enqueue_jobs, row, run_sql
+from tests.support.app import tasks, worker_tasks
+from tests.support.helpers import actor, enqueue, enqueue_jobs, row, run_sql, worker_config
+from tests.support.rows import from_now
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("in_english")]
 
@@ -178,11 +182,34 @@ def test_a_queue_paused_by_an_operator_is_not_probed(make_driver, mails):
     assert not driver.claims_in_flight
 
 
+@pytest.mark.parametrize(
+    ("paused_by", "poll", "seconds"),
+    [(paused_queues.BY_OUTAGE, 600.0, 1.0), (paused_queues.BY_OUTAGE, 0.5, 0.5), ("anna", 0.5, inf)],
+)
+def test_a_child_polls_the_pauses_itself_only_during_an_outage(clock, paused_by, poll, seconds):
+    paused_queues.pause(connection, "default", "email", paused_by)
+    times = []
+
+    CircuitBreaker(worker_config(poll=poll), times.append).learn(paused_queues.pauses(connection, "default"))
+
+    assert times == [clock.now + seconds]
+
+
 def test_the_outage_ends_when_no_job_is_left_to_probe_with(make_driver):
     begin_outage()
     make_probe_due()
 
     make_driver().run_until(lambda: not Pause.objects.exists())
+
+
+def test_the_outage_goes_on_while_its_only_job_waits_for_its_delay(make_driver):
+    begin_outage()
+    make_probe_due()
+    enqueue(queue_name="email", run_after=from_now(MAX_DELAY_SECONDS))
+
+    poll_and_claim(make_driver())
+
+    assert Pause.objects.exists()
 
 
 def test_a_burst_worker_without_jobs_ends_the_outage(make_driver):
@@ -232,9 +259,10 @@ def test_health_problems_and_stats_report_the_outage(mails):
     assert ("paused" in checks, "paused_queue" in problems, queue.is_paused) == (False, False, False)
 
 
-def test_jobs_take_turns_as_the_probe_whatever_their_priority(make_driver):
+@pytest.mark.parametrize("priority", [-5, 5])
+def test_jobs_take_turns_as_the_probe_whatever_their_priority(make_driver, priority):
     healthy = enqueue(queue_name="email")
-    enqueue(queue_name="email", priority=5)  # as the last probe, which became available again later
+    enqueue(queue_name="email", priority=priority)  # as the last probe, which became available again later
     begin_outage()
     make_probe_due()
     driver = make_driver()
@@ -256,16 +284,12 @@ def test_a_job_that_causes_repeated_outages_backs_off(make_driver, mails):
     assert (available_at - claimed_at).total_seconds() >= 16
 
 
-def test_the_reason_for_an_outage_has_no_secrets(make_driver, monkeypatch):
-    def send():
-        raise Unavailable("The provider rejects hunter2.")
-
-    monkeypatch.setitem(tasks.ACTS, "send", send)
-    tasks.act.using(metadata={"token": "hunter2"}).enqueue("send")
+def test_the_reason_for_an_outage_has_no_secrets(make_driver):
+    worker_tasks.log_in_during_outage.using(metadata={"token": "hunter2"}).enqueue("swordfish", api_key="open sesame")
     driver = make_driver()
     driver.run_until(lambda: driver.claims_in_flight)
 
     driver.run_next()
     driver.run_until(Pause.objects.exists)
 
-    assert Pause.objects.get().note == "The provider rejects ********."
+    assert Pause.objects.get().note == "The provider rejects ********, ******** and ********."

@@ -1,12 +1,14 @@
 """When a child claims, when it scans first, and when it goes idle."""
 
 from datetime import timedelta
+from types import SimpleNamespace
 
 import pytest
 from django.utils import timezone
 
 from django_pgqueue.models import Job
 from django_pgqueue.worker.claiming import cursors, scanner
+from django_pgqueue.worker.claiming.claimer import ExpressShare
 from django_pgqueue.worker.claiming.scanner import Scanner
 from tests.support.drivers import ClaimerDriver
 from tests.support.helpers import INSERT_JOB_SQL, actor, enqueue, enqueue_jobs, sql, worker_session
@@ -164,6 +166,26 @@ def test_a_due_job_does_not_hide_when_the_next_one_is_due(driver, claimer, clock
     assert clock.now + 40 < claimer.next_at < clock.now + 50
 
 
+def test_an_idle_claimer_wakes_for_the_earliest_of_several_retries(idle, clock):
+    for seconds in (20, 10, 30):
+        idle.claimer.expect_job(clock.now + seconds)
+
+    assert idle.claimer.next_at == clock.now + 10
+
+
+@pytest.mark.parametrize(("burst", "is_locked"), [(False, False), (True, False), (False, True)])
+def test_a_child_leaves_polling_to_its_supervisor_except_in_a_burst_or_for_a_locked_job(clock, burst, is_locked):
+    enqueue(run_after=None if is_locked else timezone.now() + timedelta(days=1))
+    with worker_session() as session, actor() as holder:
+        sql(holder, "BEGIN")
+        sql(holder, "SELECT FROM django_pgqueue_job FOR UPDATE")
+        driver = ClaimerDriver(session, clock, burst=burst, poll=1.0)
+
+        assert driver.claim() == []
+
+    assert (driver.claimer.next_at < clock.now + 2) == (burst or is_locked)
+
+
 def test_a_locked_job_does_not_cause_a_busy_loop(idle, clock):
     """Every scan sees the job, and no claim gets it."""
     job_id = enqueue()
@@ -215,3 +237,28 @@ def test_no_event_shortens_the_backoff_after_every_job_was_refused(claimer, cloc
 
     assert claimer.is_isolating
     assert claimer.next_at > clock.now + 90
+
+
+def test_a_claim_that_isolates_errors_takes_no_more_jobs_than_are_wanted(idle):
+    ids = enqueue_jobs(3)
+
+    idle.claimer.refused()
+
+    assert idle.claim(2) == ids[:2]
+
+
+# ---- Express jobs
+
+
+def test_express_jobs_get_half_of_the_starts_until_none_is_left():
+    share, started = ExpressShare(), ""
+    share.claimed([], wanted=100)  # Earlier claims earn them no credit.
+    share.expect()
+
+    for wanted in (2, 1, 1, 1, 1, 1, 1):
+        is_express = share.is_next and started.count("E") < 3
+        jobs = [SimpleNamespace(is_express=is_express)] * wanted
+        assert share.claimed(jobs, wanted) == ([] if is_express else jobs)
+        started += ("E" if is_express else "-") * wanted
+
+    assert (started, share.is_next) == ("EE--E---", False)

@@ -25,6 +25,7 @@ from tests.support.helpers import (
     sql,
     worker_session,
 )
+from tests.support.rows import ago, insert
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -108,6 +109,13 @@ def test_ranges_of_equal_priority_are_served_from_the_earliest_cursor(driver):
     ids = driver.claim_all(13, wanted=1)
 
     assert abs(ids.index(other) - 6) <= 1
+
+
+def test_the_range_that_has_waited_longest_comes_first_whatever_its_ids(driver):
+    insert(queue_name="retried", available_at=ago(60))
+    longest = insert(queue_name="waiting", available_at=ago(600))
+
+    assert driver.claim(1) == [longest]
 
 
 @pytest.mark.parametrize(

@@ -2,6 +2,7 @@
 
 import random
 import time
+from math import inf
 
 import psycopg
 import pytest
@@ -9,9 +10,10 @@ import pytest
 from django_pgqueue.core.queues import Queues
 from django_pgqueue.db import scan
 from django_pgqueue.worker.claiming import cursors, scanner
-from django_pgqueue.worker.claiming.scanner import Scanner, ScanThrottle
+from django_pgqueue.worker.claiming.scanner import Lookback, Scanner, ScanThrottle
 from tests.support.drivers import ClaimerDriver
 from tests.support.helpers import actor, enqueue, enqueue_jobs, run_sql, sql, worker_session
+from tests.support.rows import HOUR, ago, insert
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -120,6 +122,12 @@ def test_a_failed_scan_causes_no_pause(session):
     assert subject.throttle.may_scan()
 
 
+def test_a_scan_starts_a_pause(driver):
+    driver.scan()
+
+    assert not driver.throttle.may_scan()
+
+
 # ---- The lookback window
 
 
@@ -134,6 +142,75 @@ def test_expensive_scans_shrink_the_window_and_older_jobs_are_still_found(driver
     assert driver.claim() == []
 
     assert driver.claim_all(1) == [old]
+
+
+@pytest.mark.parametrize("burst", [False, True])
+def test_only_a_burst_scans_beyond_the_window(session, clock, expensive, monkeypatch, burst):
+    """It would exit before the slice with the job is due."""
+    monkeypatch.setattr(Lookback, "is_slice_due", lambda self: False)
+    driver = ClaimerDriver(session, clock, burst=burst)
+    enqueue()
+    driver.claim_all(1)
+    driver.claim_until_idle()
+    driver.lookback_seconds = 1.0
+    old = insert(available_at=ago(HOUR))
+    clock.now += 1
+
+    assert driver.claim() == ([old] if burst else [])
+
+
+def test_a_job_released_into_a_backlog_is_found_when_that_ends(driver, expensive, clock, monkeypatch):
+    monkeypatch.setattr(Lookback, "is_slice_due", lambda self: False)
+    enqueue()
+    driver.claim_all(1, wanted=1)
+    driver.lookback_seconds = 1.0
+    released = insert(available_at=ago(60))
+    clock.now += 1
+
+    assert driver.claim() + driver.claim() == [released]
+
+
+@pytest.mark.parametrize("new_jobs", [0, 1, 2], ids=["empty", "short", "full"])
+def test_a_job_in_an_older_slice_is_claimed_at_once_after_any_claim(driver, expensive, clock, new_jobs):
+    enqueue()
+    driver.claim_all(1)
+    driver.limit_lookback()
+    old = insert(available_at=ago(HOUR))
+    new = [enqueue() for _ in range(new_jobs)]
+    driver.cursors.oldest = inf  # One slice covers everything.
+    clock.now += 1
+    driver.claimer.wake()
+
+    assert driver.claim(2) == new
+    assert driver.is_due
+    assert driver.claim(2) == [old]
+
+
+def test_the_window_shrinks_after_two_slow_scans_and_recovers_when_they_have_long_been_fast(clock):
+    lookback, slow, fair, fast = Lookback(), 0.1, 0.006, 0.001
+
+    def windows_after(*durations):
+        return [lookback.record_scan(seconds, age_of_oldest=50) or lookback.seconds for seconds in durations]
+
+    assert windows_after(slow, fast, slow, slow, slow, fast) == [inf, inf, inf, 1, 1, 1]
+    clock.now += scanner.GROW_AGAIN_SECONDS + 1
+    assert windows_after(fair, fast, fast, slow, slow) == [1, 4, 16, 16, 4]
+    clock.now += scanner.GROW_AGAIN_SECONDS + 1
+    assert windows_after(fast, fast) == [16, inf]
+
+
+@pytest.mark.parametrize(("took", "pause"), [(0.0, 0.1), (0.2, 10.0)])
+def test_slices_are_scanned_only_while_the_window_is_limited_and_with_pauses(clock, took, pause):
+    lookback = Lookback()
+    assert not lookback.is_slice_due()
+    lookback.seconds = 1.0
+
+    lookback.record_slice(-inf, took, took)
+
+    clock.now += 0.9 * pause
+    assert not lookback.is_slice_due()
+    clock.now += 0.2 * pause
+    assert lookback.is_slice_due()
 
 
 def test_older_entries_are_scanned_in_slices_from_new_to_old(clock, monkeypatch):
