@@ -48,6 +48,11 @@ def test_an_owner_tells_its_worker_its_child_and_its_sessions(host, pid, number)
     assert len(owner) <= Job._meta.get_field("claimed_by").max_length
 
 
+@pytest.mark.parametrize(("owner", "pid"), [("web-1:40:9f3c01ab:41:5d2e77c0/1", 41), ("my loop", 0), ("a:b:c", 0)])
+def test_an_owner_may_have_no_pid(owner, pid):
+    assert names.pid_from_owner(owner) == pid
+
+
 @pytest.mark.django_db
 def test_the_conditions_tell_the_sessions_apart():
     workers = {*map(names.session_name, get_args(names.Purpose)), names.child_session("abc")}

@@ -98,6 +98,16 @@ def test_a_suspect_outwaits_the_new_job_with_the_most_attempts():
     assert take_turns(None, lost) == {1: 15 + 20 + 60 + 20 + 240 + 20}
 
 
+def test_a_suspect_does_not_wait_for_a_new_job_with_equally_many_attempts_left():
+    assert take_turns(None, [LostAttempt(1, 2, 3, 10.0, True), LostAttempt(2, 1, 3, 10.0, False)]) == {}
+
+
+def test_a_turn_does_not_shorten_the_usual_delay():
+    lost = [LostAttempt(1, 2, 3, 10.0, True), LostAttempt(2, 3, 3, 10.0, True)]
+
+    assert take_turns(None, lost) == {1: 60, 2: 240}
+
+
 def test_turns_add_at_most_an_hour_in_whatever_order_the_jobs_are_given():
     for seed in range(300):
         random = Random(seed)

@@ -2,6 +2,7 @@
 
 from unittest.mock import Mock
 
+import psycopg
 import pytest
 from django.db import connection
 
@@ -30,7 +31,7 @@ from django_pgqueue.worker.maintenance.heartbeat import Heartbeat
 from django_pgqueue.worker.maintenance.session import MaintenanceSession
 from tests.support.app import tasks
 from tests.support.app.models import Mark
-from tests.support.helpers import claim_jobs, claim_one, enqueue, enqueue_jobs, row, run_sql, worker_config
+from tests.support.helpers import actor, claim_jobs, claim_one, enqueue, enqueue_jobs, row, run_sql, sql, worker_config
 from tests.support.rows import HOUR, ago, insert, unchanged, update
 from tests.support.stand_ins import FakeChild
 
@@ -251,3 +252,20 @@ def test_a_supervisor_reports_a_cancelled_claim_once(session):
     Heartbeat(worker_config(), session, lambda: [child]).check()
 
     assert child.lost == [cancelled]
+
+
+def test_a_read_only_server_cannot_tell_that_a_claim_is_lost():
+    """A standby may only be behind."""
+    with actor() as standby:
+        sql(standby, "BEGIN READ ONLY")
+
+        with pytest.raises(psycopg.errors.ReadOnlySqlTransaction):
+            running.is_held(standby, Claim(1, 1))
+
+
+def test_checking_a_lost_claim_locks_no_job():
+    job_id = enqueue()
+    with actor() as task, task.transaction():
+        assert not running.is_held(task, Claim(job_id, 1))
+
+        assert run_sql("SELECT id FROM django_pgqueue_job FOR UPDATE SKIP LOCKED") == [(job_id,)]

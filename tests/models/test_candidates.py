@@ -9,7 +9,7 @@ from django.db.models import F, Q
 
 from django_pgqueue.core.states import Status
 from django_pgqueue.db import done_jobs
-from django_pgqueue.models import Job, JobAttempt, candidates, querysets, scans, slices
+from django_pgqueue.models import Job, JobAttempt, candidates, conditions, querysets, scans, slices
 from django_pgqueue.models.search import with_last_error
 from django_pgqueue.models.slices import has_id
 from tests.support.admin_pages import NOON, make_job, make_jobs, new_attempt, unsaved_job
@@ -157,6 +157,33 @@ def test_a_job_is_found_by_its_key_without_reading_the_backlog():
 
     assert candidates.Candidates.of(reminder.filter(status__in=["pending", "held"])) is None
     assert candidates.Candidates.of(reminder) is not None
+
+
+def test_a_filter_on_a_related_row_says_nothing_about_the_job():
+    job = make_job("failed")
+    new_attempt(job, id=job.pk + 100).save()
+    jobs = Job.objects.filter(status="failed", failed_attempts__id__gte=job.pk + 100)
+
+    assert scans.newest_ids(jobs, 9) == [job.pk]
+
+
+def test_a_job_is_found_by_its_id_without_reading_the_backlog():
+    assert candidates.Candidates.of(Job.objects.filter(pk=7, status="pending")) is None
+
+
+def test_unfinished_jobs_are_found_without_reading_the_done_ones():
+    make_job("done")
+    waiting = make_job()
+
+    assert candidates.Candidates.of(Job.objects.filter(finished_at=None)).after(None, 9) == [waiting.pk]
+
+
+def test_the_planner_cannot_use_the_index_of_a_hidden_status():
+    jobs = Job.objects.filter(status="done", task_path="shop.a").order_by()
+    run_sql("SET LOCAL enable_seqscan = off")
+
+    assert "pgqueue_job_done" in jobs.explain()
+    assert "pgqueue_job_done" not in conditions.without_status_indexes(jobs).explain()
 
 
 def test_a_filtered_query_can_be_pickled():

@@ -2,7 +2,7 @@
 
 import pytest
 from django.db import connections, transaction
-from django.db.models import Count, Exists, F, Func, IntegerField, OuterRef, Q, Subquery, Window
+from django.db.models import Count, Exists, F, Func, IntegerField, Lookup, OuterRef, Q, Subquery, Window
 from django.db.models.expressions import RawSQL
 from django.db.models.functions import Now, RowNumber
 
@@ -91,6 +91,24 @@ def test_an_action_changes_the_jobs_that_update_changes(name):
         if shape in SHAPES and shape != "window":
             assert changed_by(lambda jobs: jobs.update(history=[]), select) == ids[:3], shape
         assert changed_by(lambda jobs: getattr(jobs, name)(**OPTIONS.get(name, {})), select) == ids[:3], shape
+
+
+class IsAmongFirst(Lookup):
+    def as_sql(self, compiler, connection):
+        return f"django_pgqueue_job.id IN ({FIRST_SQL})", ()
+
+
+@pytest.mark.parametrize(
+    "select",
+    [OTHER_SHAPES["distinct on"], lambda jobs: jobs.filter(IsAmongFirst(F("pk"), 0))],
+    ids=["distinct on", "a project's lookup"],
+)
+def test_a_filter_that_depends_on_other_jobs_without_a_visible_subquery_is_evaluated_once(select):
+    ids = jobs_for("hold")
+
+    select(Job.objects.all()).hold()
+
+    assert [job.pk for job in untouched()] == ids[3:]
 
 
 def test_jobs_in_other_statuses_are_counted_but_not_read():
