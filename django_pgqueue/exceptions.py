@@ -31,6 +31,7 @@ The exceptions that this package raises or records.
     RetryForCause            a `Retry`, raised by a task source
     SnoozedByQuota           a `Snooze`, raised by `Quota`
     Unroutable               a `Fail`: no broker queue accepts a message
+    LoginTimeout             a ``TimeoutError`` of a database backend, as an async task gets it before Python 3.13
 
 Recorded exceptions are stored with an attempt rather than raised. Rows contain their paths, so they must stay in this
 module for ``TaskResult.errors[n].exception_class`` to work. Invalid settings raise Django's ``ImproperlyConfigured``,
@@ -184,6 +185,10 @@ class SnoozedByQuota(Snooze):
     def __init__(self, name: str, delay: float) -> None:
         super().__init__(delay, f"the job is waiting for the quota {name!r}")
         self.name = name
+
+
+class LoginTimeout(TimeoutError):
+    """A login in another thread has raised the ``TimeoutError`` that is this error's cause."""
 
 
 class Fail(Exception):

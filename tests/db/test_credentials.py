@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+from concurrent.futures import Future
 from contextlib import closing
 from contextvars import ContextVar
 from unittest import mock
@@ -15,6 +16,7 @@ from django.db.backends.postgresql.base import DatabaseWrapper
 
 from django_pgqueue import sources
 from django_pgqueue.checks import check_workers_can_log_in
+from django_pgqueue.core.errors import exception_chain
 from django_pgqueue.db.client import poolers
 from django_pgqueue.db.client.connection import Session
 from django_pgqueue.db.client.credentials import (
@@ -29,6 +31,7 @@ from django_pgqueue.exceptions import TaskTimeout
 from django_pgqueue.execution.connections import logins
 from django_pgqueue.monitoring.doctor import examine
 from django_pgqueue.worker.child.startup import project
+from django_pgqueue.worker.slots.threads import call_for
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -181,6 +184,23 @@ def test_an_error_outside_a_login_fetches_no_token(monkeypatch, alias):
 
     assert confirm_credentials_outage(raised.value, alias=alias) is None
     fetch.assert_not_called()
+
+
+@pytest.mark.parametrize("is_login", [True, False])
+def test_a_timeout_that_reaches_an_event_loop_is_an_outage_only_if_it_is_a_logins(fail, is_login):
+    def call():
+        raise error_of_connecting() if is_login else TimeoutError("the payment")
+
+    async def task():
+        await asyncio.wrap_future(future)
+
+    fail(TimeoutError("the token"))
+    call_for(future := Future(), call)()
+    with pytest.raises(TimeoutError, match="the token" if is_login else "the payment") as raised:
+        asyncio.run(task())
+
+    assert bool(confirm_credentials_outage(*exception_chain(raised.value), alias="default")) == is_login
+    assert is_login or type(raised.value) is TimeoutError
 
 
 def test_a_fetch_outside_djangos_connect_is_recognized(monkeypatch):
