@@ -334,6 +334,10 @@ def is_importing_tasks() -> bool:
     return any(each.f_code.co_name == "<module>" and each.f_globals.get("__name__") in names for each in frames)
 
 
+def has_sources() -> bool:
+    return bool(_sources())
+
+
 def source_skips_checks() -> bool:
     """Return whether a `TaskSource` asks workers to start as with ``--skip-checks``."""
     return any(getattr(source, "skips_checks", False) for source in _sources().values())
@@ -391,7 +395,7 @@ def _task_files(folder: Path, app_folders: set[Path]) -> Iterator[Path]:
     """Yield the files of the ``tasks`` modules and packages in *folder* and its subpackages, except in other apps."""
     yield from (*folder.glob("tasks.py"), *folder.glob("tasks/**/*.py"))
     for package in {path.parent for name in ("__init__.py", "tasks.py") for path in folder.glob(f"*/{name}")}:
-        is_app = package in app_folders or (package / "apps.py").exists()
+        is_app = package in app_folders or any((package / name).exists() for name in ("apps.py", "migrations"))
         if package.name.isidentifier() and not (is_app or package.is_symlink()):
             yield from _task_files(package, app_folders)
 

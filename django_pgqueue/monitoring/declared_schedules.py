@@ -2,11 +2,13 @@
 
 import sys
 from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 from django.core import checks
 from django.db import connections
 
+from django_pgqueue import registry, schedules
 from django_pgqueue.core.backends import valid_backends_in
 from django_pgqueue.db.batches import write_isolating_errors
 from django_pgqueue.db.ddl.schema import relations
@@ -14,15 +16,36 @@ from django_pgqueue.db.declarations import check_storable
 from django_pgqueue.models import Schedule
 from django_pgqueue.problems.detection import read_transaction
 from django_pgqueue.problems.problem import Problem, Severity, quoted
-from django_pgqueue.registry import dormant_schedule_modules
-from django_pgqueue.schedules import runnable_definitions
+
+SILENCING_HINT = "If that is intended, silence django_pgqueue.W005."
+
+_found_by_tasks: set[str] | None = None  # The names of the schedules that a worker finds, if that is known.
+
+
+@contextmanager
+def importing_tasks_first() -> Iterator[None]:
+    """
+    Import the tasks before the block runs the system checks, which import the URLs. A worker uses that order too.
+
+    Importing a module again leaves no trace, so only this order tells which schedules the tasks import.
+    """
+    global _found_by_tasks
+    # A task source may import the URLs itself, and its system checks may depend on the order.
+    if not (registry.has_sources() or schedules.declared_outside_tasks or registry.import_errors()):
+        _found_by_tasks = set(schedules.declared)
+    try:
+        yield
+    finally:
+        _found_by_tasks = None
 
 
 def left_out(alias: str) -> Iterator[Problem]:
     """Yield a problem for each such schedule of the backends in the database *alias*. Import the tasks first."""
-    yield from _never_imported()
+    if not checks.Warning("", id="django_pgqueue.W005").is_silenced():
+        yield from _declared_too_late()
+        yield from _never_imported()
     for backend in valid_backends_in(alias):
-        definitions, errors = runnable_definitions(backend.alias, backend.settings.max_attempts)
+        definitions, errors = schedules.runnable_definitions(backend.alias, backend.settings.max_attempts)
         for name, error in errors.items():
             yield _problem(name, "workers cannot find its task", str(error))
         if definitions and relations(connections[alias], [Schedule._meta.db_table]):  # The first release has none.
@@ -30,16 +53,20 @@ def left_out(alias: str) -> Iterator[Problem]:
             yield from _with_taken_names(alias, backend.alias, definitions)
 
 
+def _declared_too_late() -> Iterator[Problem]:
+    for name in () if _found_by_tasks is None else sorted(schedules.declared.keys() - _found_by_tasks):
+        remedy = f"Import the module that declares it in an app's tasks module. {SILENCING_HINT}"
+        yield _problem(name, "no tasks module imports it", remedy)
+
+
 def _never_imported() -> Iterator[Problem]:
-    if checks.Warning("", id="django_pgqueue.W005").is_silenced():
-        return
-    for module, remedy in dormant_schedule_modules(are_imported=False).items():
-        if module in sys.modules:  # Either the URLs have imported it, which isn't enough, or the tasks in a hidden way.
+    for module, remedy in registry.dormant_schedule_modules(are_imported=False).items():
+        if module not in sys.modules:
+            text = f"The schedules in {module} do not run, because no tasks module imports it."
+            yield Problem("unfit_schedule", Severity.ERROR, text, f"{remedy} {SILENCING_HINT}")
+        elif _found_by_tasks is None:  # Either the URLs have imported it, or the tasks in a hidden way.
             text = f"The schedules in {module} probably do not run, because no tasks module seems to import it."
             yield Problem("unfit_schedule", Severity.INFO, text, remedy)
-        else:
-            text = f"The schedules in {module} do not run, because no tasks module imports it."
-            yield Problem("unfit_schedule", Severity.ERROR, text, remedy)
 
 
 def _unstorable(alias: str, definitions: dict[str, dict[str, Any]]) -> Iterator[Problem]:

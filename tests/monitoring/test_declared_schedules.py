@@ -97,8 +97,15 @@ def test_doctor_reports_only_the_schedule_that_the_database_cannot_store(install
 
 def test_the_check_finds_the_tasks_of_subpackages(install):
     dormant = ["a/tasks.py", "b/c/tasks.py", "b/tasks/late.py"]
-    others = ["imported/tasks.py", "installed/tasks.py", "optional/tasks.py", "tests/tasks.py", "old-copy/tasks.py"]
-    empty = ["b/__init__.py", "optional/apps.py", "installed/__init__.py"]
+    others = [
+        "migrated/tasks.py",
+        "imported/tasks.py",
+        "installed/tasks.py",
+        "optional/tasks.py",
+        "tests/tasks.py",
+        "old-copy/tasks.py",
+    ]
+    empty = ["migrated/migrations/__init__.py", "b/__init__.py", "optional/apps.py", "installed/__init__.py"]
     files = dict.fromkeys(dormant + others, module()) | dict.fromkeys(empty, "")
     install(files | {"tasks.py": "from .imported import tasks"}, "billing.installed")
 
@@ -115,3 +122,23 @@ def test_doctor_fails_only_if_it_is_certain_that_no_task_imports_a_schedule(inst
     assert "billing.reports probably do not run" in pgqueue("doctor", "--tasks")
     settings.SILENCED_SYSTEM_CHECKS = ["django_pgqueue.W005"]
     assert pgqueue("doctor", "--tasks") == "No problems found.\n"
+
+
+@pytest.mark.parametrize("flags", [(), ("--tasks",)])
+@pytest.mark.parametrize("name", ["views", "views.reports", "sub.tasks"])
+def test_doctor_fails_for_a_schedule_that_only_the_urls_import(install, pgqueue, settings, name, flags):
+    install({f"{name.replace('.', '/')}.py": module(), "urls.py": f"import billing.{name}\nurlpatterns = []"})
+    settings.ROOT_URLCONF = "billing.urls"
+
+    output = pgqueue("doctor", *flags, skip_checks=False, code=1)
+
+    assert f"'billing.{name}.invoice' is declared in code but does not run, because no tasks module" in output
+    assert "probably" not in output
+
+
+def test_doctor_accepts_a_schedule_that_the_urls_import_and_the_tasks_discover(install, pgqueue, settings):
+    tasks = "from django.utils.module_loading import autodiscover_modules\nautodiscover_modules('reports')"
+    install({"reports.py": module(), "tasks.py": tasks, "urls.py": "import billing.reports\nurlpatterns = []"})
+    settings.ROOT_URLCONF = "billing.urls"
+
+    assert pgqueue("doctor", "--tasks", skip_checks=False) == "No problems found.\n"
