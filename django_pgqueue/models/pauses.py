@@ -21,7 +21,7 @@ from django_pgqueue.functions import ClockTimestamp
 
 from .databases import QueueQuerySet
 from .jobs import Job
-from .statuses import stored_statuses
+from .statuses import index_scans, stored_statuses
 from .task_paths import paths_called, resolve_task_name, task_hint, task_paths
 from .workers import Worker
 
@@ -154,7 +154,8 @@ def _paused_paths(using: str) -> set[str]:
 
 
 def _recent_paths(using: str) -> set[str]:
-    return set(Job.objects.using(using).order_by("-pk").values_list("task_path", flat=True)[:RECENT_JOBS])
+    with index_scans(using):
+        return set(Job.objects.using(using).order_by("-pk").values_list("task_path", flat=True)[:RECENT_JOBS])
 
 
 def unacknowledged_workers(using: str, task_path: str, *, after_seconds: float = 0) -> list[str]:

@@ -98,7 +98,7 @@ def test_a_pattern_in_place_of_a_queue_is_explained(pgqueue):
 
 @pytest.mark.parametrize("status", ["done", "failed"])
 def test_a_queue_with_only_old_jobs_is_not_called_unknown(pgqueue, monkeypatch, status):
-    monkeypatch.setattr(filters, "RECENT_IDS", 1)
+    monkeypatch.setattr(filters, "RECENT_JOBS", 1)
     make_job(status, queue_name="reports", task_path="shop.nightly")
     make_job("done", queue_name="tenant")
     make_job("done")
@@ -106,6 +106,18 @@ def test_a_queue_with_only_old_jobs_is_not_called_unknown(pgqueue, monkeypatch, 
     for words, is_unknown in ("hold --queue reports", False), ("list --queue tenant", False), ("list --queue x", True):
         pgqueue(*words.split())
         assert ("Unknown queue" in pgqueue.errors) == is_unknown, words
+
+
+@pytest.mark.parametrize("status", ["done", "failed"])
+@pytest.mark.parametrize("newer", [{"pk": 10**15}, {"backend": "other"}], ids=["after pruning", "of another backend"])
+def test_a_removed_task_is_found_by_its_name_far_behind_newer_jobs(pgqueue, monkeypatch, status, newer):
+    monkeypatch.setattr(slices, "SLICE_ROWS", 1)
+    monkeypatch.setattr(filters, "RECENT_JOBS", 2)
+    job = make_job(status, task_path="shop.tasks.removed")
+    for _ in range(3 if "backend" in newer else 1):
+        make_job("done", **newer)
+
+    assert pgqueue("list", "--task", "removed").split()[0] == str(job.pk)
 
 
 @pytest.mark.django_db(transaction=True)

@@ -21,7 +21,7 @@ from django_pgqueue.models import Job
 from django_pgqueue.models.candidates import newest_done_jobs, not_done
 from django_pgqueue.models.conditions import by_ids
 from django_pgqueue.models.querysets import JobQuerySet
-from django_pgqueue.models.scans import EVERYWHERE, newest_ids
+from django_pgqueue.models.scans import EVERYWHERE, NEWEST, newest_ids, scan
 from django_pgqueue.models.search import Search, with_last_error
 from django_pgqueue.models.slices import has_id, whole_table
 from django_pgqueue.models.statuses import STATES, in_any, index_ranges, index_scans
@@ -32,7 +32,7 @@ from .base import Invocation
 
 EXPIRED = "expired"
 STATUSES = (*Status.values, *STATES)
-RECENT_IDS = 100_000  # Ends the search for the newest jobs of a backend that has few, in a table that others fill.
+RECENT_JOBS = 1_000
 ERROR_COLUMNS = {"error": "error_class", "fingerprint": "fingerprint"}
 
 
@@ -155,11 +155,16 @@ def _task_paths(command: Invocation, value: str) -> list[str]:
 
 
 def _recent(command: Invocation, column: str) -> set[str]:
-    """Return the values of *column* among the newest jobs."""
-    newest = command.jobs.order_by("-pk")
-    first_id = (whole_table(newest).order_by("-pk").values_list("pk", flat=True).first() or 0) - RECENT_IDS
-    with index_scans(newest.db):
-        return set(newest.filter(pk__gt=first_id).values_list(column, flat=True)[:1_000])
+    """Return the values of *column* among the backend's newest jobs."""
+    jobs = command.jobs
+    with index_scans(jobs.db):
+        newest = list(whole_table(jobs).order_by("-pk").values_list("backend", column)[:RECENT_JOBS])
+    if all(backend == command.backend.alias for backend, _ in newest):
+        return {value for _, value in newest}
+    # Other backends may fill the table, and no index has the backend.
+    ids = scan(jobs, RECENT_JOBS, NEWEST).ids + newest_ids(not_done(jobs), RECENT_JOBS)
+    ids += (newest_done_jobs(jobs.db) or {}).values()
+    return set(by_ids(jobs, ids).order_by("-pk").values_list(column, flat=True)[:RECENT_JOBS])
 
 
 def full_task_path(name: str, paths: Collection[str]) -> str:

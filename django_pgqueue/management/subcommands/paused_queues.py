@@ -9,10 +9,12 @@ from django.core.management.base import CommandError, CommandParser
 from django.db import connections
 
 from django_pgqueue.core.parsing import did_you_mean, parse_delay
+from django_pgqueue.core.states import Status
 from django_pgqueue.core.text import manage_command
 from django_pgqueue.db.controls import paused_queues, paused_tasks
-from django_pgqueue.db.scan import waiting_queues
 from django_pgqueue.models.pauses import path_to_pause
+from django_pgqueue.models.scans import newest_ids
+from django_pgqueue.models.slices import whole_table
 from django_pgqueue.registry import name_of
 
 from ..arguments import add_option, check_queues, parsed_by
@@ -76,8 +78,9 @@ def pause(command: Invocation) -> None:
 
 def _warn_about_tasks(command: Invocation, names: list[str]) -> None:
     backend = command.backend
+    waiting = whole_table(command.jobs).filter(status__in=(Status.PENDING, Status.BLOCKED))
     for name in names:
-        if name in backend.queues or name in waiting_queues(connections[backend.database]):
+        if name in backend.queues or newest_ids(waiting.filter(queue_name=name), 1):
             continue
         with suppress(ValueError):
             remedy = manage_command("pgqueue pause-task", path_to_pause(name, backend.database), backend=backend.alias)
