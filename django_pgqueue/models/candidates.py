@@ -61,7 +61,9 @@ def without_done_index(jobs: Jobs) -> Jobs:
 
 
 def uses_projects_index(jobs: models.QuerySet) -> bool:
-    """Return whether the planner would find *jobs* through an index that the project has added, as on the metadata."""
+    """Return whether *jobs* may be done, and the planner would use an index that the project has added."""
+    if Status.DONE not in conditions.possible_statuses(jobs) or conditions.has_selective_index(jobs):
+        return False
     try:
         sql, parameters = jobs.values("pk").query.get_compiler(jobs.db).as_sql()
     except EmptyResultSet:

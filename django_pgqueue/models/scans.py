@@ -14,10 +14,11 @@ from django_pgqueue.core import clock
 from django_pgqueue.core.states import Status
 
 from . import conditions, slices
-from .candidates import Candidates, without_done_index
+from .candidates import Candidates, uses_projects_index, without_done_index
 from .statuses import index_ranges, index_scans
 
 STEP_ROWS = 10_000  # in a part that consists of candidates, or after which the time is checked
+ROWS_PER_LOOKUP = 4  # Reading this many consecutive rows costs about as much as looking up one by its ID.
 
 
 class Reach(NamedTuple):
@@ -63,10 +64,12 @@ def _newest(jobs: models.QuerySet, limit: int | None) -> list[int]:
 
 def newest_ids(jobs: models.QuerySet, limit: int) -> list[int]:
     """Return the newest *limit* IDs of *jobs*, however old they are."""
+    if conditions.required_attempt(jobs) is None and uses_projects_index(jobs):
+        return _newest(jobs, limit)
     if Candidates.of(jobs) is not None:
         return scan(jobs, limit, EVERYWHERE).ids
     recent = scan(jobs, limit, NEWEST)
-    # One statement reads the whole table faster than slices do, and may use an index that the project has added.
+    # One statement reads the whole table faster than slices do.
     return _newest(without_done_index(jobs), limit) if recent.is_partial else recent.ids
 
 
@@ -79,7 +82,7 @@ def scan(jobs: models.QuerySet, limit: int | None, reach: Reach, find: Finder = 
         reach = NEWEST
     ids: list[int] = []
     searched = 0
-    for part in _parts(jobs, candidates, limit, reach):
+    for part in _parts(jobs, candidates, limit, reach, are_rows_cheap=find is _newest):
         ids += find(part.jobs, None if limit is None else limit - len(ids))
         searched += part.size
         if len(ids) == limit:
@@ -98,7 +101,9 @@ def _fit_one_slice(jobs: models.QuerySet, candidates: Candidates | None) -> bool
     return len(candidates.after(None, slices.SLICE_ROWS + 1)) <= slices.SLICE_ROWS
 
 
-def _parts(jobs: models.QuerySet, candidates: Candidates | None, limit: int | None, reach: Reach) -> Iterator[_Part]:
+def _parts(
+    jobs: models.QuerySet, candidates: Candidates | None, limit: int | None, reach: Reach, *, are_rows_cheap: bool
+) -> Iterator[_Part]:
     """Yield consecutive parts of *jobs*. The caller stops after one that has no *next_id*."""
     last_id = reach.last_id
     slice_rows = slices.SLICE_ROWS if reach.seconds == inf else min(slices.SLICE_ROWS, STEP_ROWS)
@@ -114,7 +119,11 @@ def _parts(jobs: models.QuerySet, candidates: Candidates | None, limit: int | No
             part = _slice_of_table(jobs, last_id, slice_rows)
         else:
             ids = candidates.after(None if last_id is None else last_id + 1, size + 1)
-            part = _Part(conditions.by_ids(jobs, ids[:size]), size, ids[size] if len(ids) > size else None)
+            are_dense = len(ids) > STEP_ROWS and ids[0] - ids[-1] < ROWS_PER_LOOKUP * STEP_ROWS
+            if are_dense and are_rows_cheap and reach.everywhere:
+                part = _slice_of_table(jobs, ids[0], slice_rows)
+            else:
+                part = _Part(conditions.by_ids(jobs, ids[:size]), size, ids[size] if len(ids) > size else None)
         yield part
         last_id, size = part.next_id, STEP_ROWS
 

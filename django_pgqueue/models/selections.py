@@ -28,7 +28,7 @@ from .conditions import (
     depends_only_on_own_row,
     has_selective_index,
     possible_statuses,
-    tasks_if_done,
+    required_attempt,
     without_status_indexes,
 )
 from .limits import DeferredCall
@@ -122,7 +122,9 @@ class _Reader:
         self._jobs.query.standard_ordering = True  # undoes a reverse(), which order_by() does not
         self._size = size
         self._counts_done = counts_done
-        self._candidates = Candidates.of(self._jobs)
+        # Such an index may spare a task's long history. It may be partial, so the planner must see the status.
+        self._has_projects_index = required_attempt(jobs) is None and uses_projects_index(self._jobs)
+        self._candidates = None if self._has_projects_index else Candidates.of(self._jobs)
         self._may_read_slices = not has_selective_index(jobs)
         self._has_read_slice = False
         self._last_id = -MAX_ID
@@ -140,8 +142,6 @@ class _Reader:
         ids, rows = self._read_step()
         if len(ids) == self._size:
             self._jobs = self._jobs.filter(exists_already(self._jobs))
-            if self._candidates is not None and tasks_if_done(self._jobs) and uses_projects_index(self._jobs):
-                self._candidates = None  # That index may spare the rest of a long history.
         yield from rows
         while len(ids) == self._size:
             self._last_id = ids[-1]
@@ -154,7 +154,8 @@ class _Reader:
         """Return the next IDs that were examined, and the jobs to change among them."""
         jobs = self._jobs.order_by("pk").values_list("pk", "status")
         if self._candidates is None:
-            rows = list(without_done_index(jobs).filter(pk__gt=self._last_id)[: self._size])
+            jobs = jobs if self._has_projects_index else without_done_index(jobs)
+            rows = list(jobs.filter(pk__gt=self._last_id)[: self._size])
             ids = [pk for pk, _ in rows]
         else:
             ids = self._candidates.after(self._last_id, self._size)

@@ -10,7 +10,7 @@ from django.test.utils import CaptureQueriesContext
 
 from django_pgqueue.admin import changelist, filters
 from django_pgqueue.db import pruning
-from django_pgqueue.models import Job, candidates, querysets, scans, slices
+from django_pgqueue.models import Job, candidates, pauses, querysets, scans, slices
 from django_pgqueue.models.statuses import index_scans
 from tests.commands.conftest import pgqueue  # noqa: F401
 from tests.support.admin_pages import LIST, make_attempt, make_job, messages_of, run_action, shown_ids, text_of
@@ -72,6 +72,7 @@ def _small_slices(history, monkeypatch):
     # The menu of tasks has a sample of fixed size. Without statistics, the planner scans a small table for it.
     monkeypatch.setattr(filters.StoredTasks, "refresh", lambda *arguments: frozenset())
     monkeypatch.setattr(scans, "STEP_ROWS", 100)
+    monkeypatch.setattr(pauses, "RECENT_JOBS", 100)
     monkeypatch.setattr(changelist, "COUNTED_ROWS", 100)
     monkeypatch.setattr(changelist, "NEWEST_ROWS", 100)
     monkeypatch.setattr(changelist.CappedPaginator, "limit", 100)
@@ -119,6 +120,7 @@ COMMANDS = {
     "hold --queue emial": "No jobs",
     "hold --task mistyped": "No jobs",
     "unhold --all": "1 unheld",
+    "pause-task nothing": "nothing",
     "start-anyway --all": "1 unblocked",
     "cancel --search needle": "4 cancelled",
     "discard --all": "1 discarded",
@@ -148,6 +150,13 @@ def test_commands_read_no_other_done_jobs(pgqueue):  # noqa: F811
     for words, count in LISTS.items():
         with reading_at_most(FEW, words):
             assert len(pgqueue("list", *words.split()).splitlines()) == count, words
+
+
+def test_pausing_an_undeclared_queue_reads_no_done_jobs(pgqueue, settings):  # noqa: F811
+    settings.TASKS = {"default": {**settings.TASKS["default"], "QUEUES": []}}
+    for name, is_task in (("undeclared", False), ("emial", False), ("nothing", True)):
+        with reading_at_most(FEW, name):
+            assert name in pgqueue("pause", name) and ("is a task" in pgqueue.errors) == is_task
 
 
 def test_the_admin_lists_all_of_a_tasks_jobs(admin):
@@ -227,6 +236,31 @@ def test_an_action_uses_an_index_that_the_project_has_added():
 
     with reading_at_most(FEW):
         assert Job.objects.filter(task_path=FREQUENT, job_key="booking:7").hold().skipped == 1
+
+
+def test_actions_and_lists_use_a_projects_index_of_done_jobs(pgqueue):  # noqa: F811
+    job = make_job("done", queue_name="email", finished_at=from_now(-60))
+    fill(1_000, "done")
+    run_sql("CREATE INDEX ON django_pgqueue_job (queue_name, id) WHERE status = 'done'")
+    run_sql("ANALYZE django_pgqueue_job (queue_name, status, task_path)")
+
+    for jobs in (Job.objects.all(), Job.objects.filter(task_path=FREQUENT)):
+        with reading_at_most(400):
+            assert jobs.filter(queue_name="email", status="done").run_again().changed == 1
+    with reading_at_most(FEW):
+        assert pgqueue("list", "--status", "done", "--queue", "email").split()[0] == str(job.pk)
+
+
+def test_a_frequent_task_with_a_rare_filter_is_listed_in_few_statements(pgqueue, monkeypatch):  # noqa: F811
+    monkeypatch.setattr(slices, "SLICE_ROWS", 5_000)
+    frequent = Job.objects.filter(task_path=FREQUENT, status="done").order_by("-pk").values_list("pk", flat=True)
+    ids = [frequent[index] for index in (0, 20, 5_020, 5_021, 30_000)]
+    Job.objects.filter(pk__in=ids).update(queue_name="email")
+
+    with CaptureQueriesContext(connection) as statements:
+        lines = pgqueue("list", "--task", "add", "--queue", "email").splitlines()
+
+    assert [int(line.split()[0]) for line in lines] == ids and len(statements) < 150
 
 
 @pytest.mark.parametrize(("status", "action"), [("pending", "hold"), ("failed", "discard")])

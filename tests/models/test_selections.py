@@ -259,5 +259,5 @@ def test_the_same_key_of_another_task_does_not_prevent_a_gradual_requeue():
 def test_pruning_does_not_read_recent_jobs(django_assert_num_queries):
     insert("done", finished_at=ago(HOUR))
 
-    with django_assert_num_queries(2):
+    with django_assert_num_queries(3):  # One asks for the plan.
         assert (Job.objects.prune("1d"), Job.objects.all()[:9].prune("1d")) == (0, 0)
