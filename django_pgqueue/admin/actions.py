@@ -78,6 +78,7 @@ from .action_labels import (
     RUN_AGAIN,
     RUN_NOW,
     START_ANYWAY,
+    TOO_MANY_TO_SEARCH,
     UNHOLD,
     ActionLabels,
 )
@@ -500,15 +501,19 @@ class JobActionsAdmin(ReadOnlyAdmin):
 
     def _confirmation(
         self, request: HttpRequest, queryset: models.QuerySet, action: ActionLabels, form: ActionForm, back_url: str
-    ) -> HttpResponse:
+    ) -> HttpResponse | None:
         if action is RUN_NOW:
             queryset = queryset.filter(available_at__gt=Now())
         changelist = self._changelist(request) if selects_across(request) else None
-        matching, ids = (
+        counted = (
             changelist.count(queryset, action.from_statuses)
             if changelist
             else count_in([queryset.order_by()], action.from_statuses)
         )
+        if counted is None:
+            self.message_user(request, TOO_MANY_TO_SEARCH, messages.ERROR)
+            return None
+        matching, ids = counted
         # Which jobs a move or a new time changes depends on the form.
         jobs = Job.objects.using(self.database).filter(has_id(ids)).dry_run()
         outcome = Changed(len(ids), 0, 0) if action in HAVE_FORMS else getattr(jobs, action.name)()

@@ -50,6 +50,7 @@ PINNED_ROWS = 15  # per status, leaving room for the newest jobs on the first pa
 INDEXED_FILTERS = {"error", "fingerprint", "dependencies_of", "depends_on"}
 EVERYWHERE_VAR = "everywhere"  # query parameter: search all jobs, not only the newest
 SEARCH_SECONDS = 5.0  # with OLDER_VAR
+ACTION_SEARCH_SECONDS = 15.0  # for an action on all matches of such a search
 
 
 # Without ORDER BY, the planner may choose a sequential scan, expecting early matches at the start of the table, where
@@ -179,6 +180,12 @@ def reach_of(request: HttpRequest) -> Reach:
         if (start := request.GET.get(OLDER_VAR)) is not None:
             return Reach(True, int(start) if is_id(start) and int(start) < slices.MAX_ID else None, SEARCH_SECONDS)
     return Reach(last_id=getattr(request, LAST_ID, None))
+
+
+def reach_of_action(jobs: models.QuerySet, *, is_timed: bool) -> Reach:
+    """Return how far to search for all *jobs* of an action. If the list *is_timed*, so is a search of done jobs."""
+    is_limited = is_timed and Status.DONE in possible_statuses(jobs)
+    return EVERYWHERE._replace(seconds=ACTION_SEARCH_SECONDS) if is_limited else EVERYWHERE
 
 
 class CappedPaginator(Paginator):
@@ -383,15 +390,23 @@ class JobChangeList(ChangeList):
         if self.paginator.is_capped and number_format(self.result_count).isdigit():
             self.result_count = AtLeast(self.result_count)
 
-    def count(self, jobs: models.QuerySet, statuses: Collection[str]) -> tuple[int, list[int]]:
-        """Like `count_in` for the filtered *jobs*, but the number is `AtLeast` if it would mean reading the table."""
+    def count(self, jobs: models.QuerySet, statuses: Collection[str]) -> tuple[int, list[int]] | None:
+        """
+        Like `count_in` for the filtered *jobs*, but the number is `AtLeast` if it would mean reading the table.
+
+        Return ``None`` if the search for those in *statuses* runs out of time.
+        """
         if self._paginator.access is Access.INDEX_RANGE:
             wanted = set(statuses) & set(stored_statuses(self.params["status"]))
             with self._planner_settings():
                 return count_in(_split(jobs, self._paginator.ranges), wanted)
         if self._paginator.access is Access.FILTERED_INDEX and has_selective_index(jobs) and listed_ids(jobs) is None:
             return count_in([jobs.order_by()], statuses)
-        ids = scan(jobs.filter(status__in=statuses), COUNTED_ROWS, EVERYWHERE).ids
+        applicable = jobs.filter(status__in=statuses)
+        reach = reach_of_action(applicable, is_timed=self._older is not None)
+        ids, is_partial, _ = scan(applicable, COUNTED_ROWS, reach)
+        if is_partial:
+            return None
         others = scan(not_done(jobs), COUNTED_ROWS, EVERYWHERE).ids
         done = SearchResult([])
         if Status.DONE in possible_statuses(jobs) - set(statuses):

@@ -26,8 +26,7 @@ from django_pgqueue.core.states import LIVE, WAITING, Status
 from django_pgqueue.exceptions import NoStack
 from django_pgqueue.models import Job
 from django_pgqueue.models.calls import PREVIEW_BYTES, call_of
-from django_pgqueue.models.conditions import possible_statuses
-from django_pgqueue.models.scans import EVERYWHERE, SearchResult
+from django_pgqueue.models.scans import EVERYWHERE, Reach, SearchResult
 from django_pgqueue.models.search import GROUP_PREFIX, Search, is_id
 from django_pgqueue.models.slices import has_id
 from django_pgqueue.models.statuses import stored_statuses
@@ -56,6 +55,7 @@ from .changelist import (
     access_for,
     pinned_job_ids,
     reach_of,
+    reach_of_action,
 )
 from .filters import OLDER_VAR
 from .job_columns import JobColumnsAdmin
@@ -65,7 +65,6 @@ from .rendering.display import status_html
 from .visible_jobs import visible_calls
 
 MAX_CHANGED_MATCHES = 100_000  # of a text search, whose IDs are kept in memory
-ACTION_SEARCH_SECONDS = 15.0  # for an action on all matches of a search with a time limit
 MATCHES = "pgqueue_matches"  # the request's attribute for the result of its text search
 
 
@@ -176,18 +175,23 @@ class JobAdmin(JobActionsAdmin, JobColumnsAdmin):
 
     def _find_matches(self, request: HttpRequest, search: Search, jobs: models.QuerySet) -> SearchResult:
         access = access_for(self.get_queryset(request), {**request.GET.dict(), SEARCH_VAR: search.text})
-        limit, reach = self.paginator.limit, reach_of(request)
+        action = ACTIONS.get(request.POST.get("action", ""))
+
+        def find(jobs: models.QuerySet, limit: int, reach: Reach) -> SearchResult:
+            is_indexed = access is Access.FILTERED_INDEX
+            return SearchResult(search.ids_in(jobs, limit)) if is_indexed else search.first_ids(jobs, limit, reach)
+
         if selects_across(request):
-            limit, reach = MAX_CHANGED_MATCHES + 1, EVERYWHERE
-            if action := ACTIONS.get(request.POST.get("action", "")):
-                jobs = jobs.filter(status__in=action.from_statuses)
-            if OLDER_VAR in request.GET and Status.DONE in possible_statuses(jobs):
-                reach = reach._replace(seconds=ACTION_SEARCH_SECONDS)
-        elif "action" in request.POST:  # A second search might not get as far as the jobs that the user has selected.
-            jobs, reach = jobs.filter(pk__in=list(filter(is_id, selected_ids(request)))), EVERYWHERE
-        if access is Access.FILTERED_INDEX:
-            return SearchResult(search.ids_in(jobs, limit))
-        return search.first_ids(jobs, limit, reach)
+            jobs = jobs.filter(status__in=action.from_statuses) if action else jobs
+            return find(jobs, MAX_CHANGED_MATCHES + 1, reach_of_action(jobs, is_timed=OLDER_VAR in request.GET))
+        if "action" not in request.POST:
+            return find(jobs, self.paginator.limit, reach_of(request))
+        # A second search might not get as far as the jobs that the user has selected.
+        ids = search.ids_in(jobs.filter(pk__in=list(filter(is_id, selected_ids(request)))), None)
+        if action is None:  # The project's own action may read the whole list.
+            reach = EVERYWHERE if EVERYWHERE_VAR in request.GET else reach_of(request)
+            ids += find(jobs, self.paginator.limit, reach).ids
+        return SearchResult(sorted(set(ids), reverse=True))
 
     def response_action(self, request: HttpRequest, queryset: models.QuerySet, *args: Any, **kwargs: Any) -> Any:
         if (matches := getattr(request, MATCHES, None)) and len(matches.ids) > MAX_CHANGED_MATCHES:

@@ -51,7 +51,8 @@ def has_id(ids: Iterable[int]) -> models.Q:
 
 def first_ids(rows: models.QuerySet, limit: int | None) -> list[int]:
     """Return the first *limit* IDs of *rows*. One array is faster to fetch than that many rows."""
-    return _fetch_value("SELECT ARRAY({})", rows, limit) or []
+    # With distinct(), Django also selects the columns of the ordering.
+    return _fetch_value("SELECT ARRAY(SELECT first_id FROM ({}) AS first (first_id))", rows, limit) or []
 
 
 def count(rows: models.QuerySet, limit: int) -> int:

@@ -7,7 +7,6 @@ from html import unescape
 import pytest
 
 from django_pgqueue.admin import JobAdmin, changelist
-from django_pgqueue.admin import jobs as admin_jobs
 from django_pgqueue.models import Job, slices
 from tests.support.admin_pages import LIST, NOON, make_job, make_jobs, messages_of, run_action, shown_ids, text_of
 from tests.support.app.tasks import nothing
@@ -77,13 +76,38 @@ def test_an_action_on_all_matches_counts_and_changes_those_of_any_age(admin, mat
     assert {job.pk for job in Job.objects.filter(status="pending")} == set(matches)
 
 
-def test_an_action_whose_search_runs_out_of_time_changes_nothing(admin, matches, monkeypatch):
-    monkeypatch.setattr(admin_jobs, "ACTION_SEARCH_SECONDS", 0.0)
+@pytest.mark.parametrize(("query", "data"), [("?q=needle", {"confirmed": "yes"}), ("?queue=slow", {})])
+def test_an_action_whose_search_runs_out_of_time_changes_nothing(admin, matches, monkeypatch, query, data):
+    monkeypatch.setattr(changelist, "ACTION_SEARCH_SECONDS", 0.0)
     Job.objects.update(status="done", finished_at=NOON)
 
-    page = run_action(admin, "run_again", Job(pk=0), query="?q=needle&older=all", select_across="1", confirmed="yes")
+    page = run_action(admin, "run_again", Job(pk=0), query=f"{query}&older=all", select_across="1", **data)
 
     assert "takes too long" in messages_of(page)[0][1] and Job.objects.count() == 9
+    assert "6 jobs will be" in text_of(run_action(admin, "run_again", Job(pk=0), query=query, select_across="1"))
+
+
+@pytest.mark.parametrize(("more", "listed"), [("", 3), ("&everywhere=1", 6)])
+def test_a_projects_action_gets_its_selection_and_can_read_the_list(admin, matches, monkeypatch, more, listed):
+    seen = []
+
+    def export(self, request, queryset):
+        seen.extend([queryset.get().pk, self.get_changelist_instance(request).queryset.count()])
+
+    monkeypatch.setattr(JobAdmin, "actions", [*JobAdmin.actions, export])
+
+    run_action(admin, "export", Job(pk=matches[-1]), query=f"?q=needle{more}")
+
+    assert seen == [matches[-1], listed]
+
+
+@pytest.mark.parametrize("query", ["?status=failed", "?q=needle&o=4"])
+def test_a_subclass_can_list_distinct_jobs(admin, monkeypatch, query):
+    original = JobAdmin.get_queryset
+    monkeypatch.setattr(JobAdmin, "get_queryset", lambda *arguments: original(*arguments).distinct())
+    job = make_job("failed", args=["needle"])
+
+    assert shown_ids(admin.get(LIST + query)) == [job.pk]
 
 
 @pytest.mark.parametrize(("query", "matching"), [("?queue=slow", "3+"), ("?queue=slow&everywhere=1", "6")])
