@@ -60,6 +60,18 @@ def test_error_names_break_only_between_their_parts(visit):
     assert page.locator(".pgqueue-error").bounding_box()["width"] > 350
 
 
+@pytest.mark.parametrize(("language", "lines"), [("en", 1), ("de", 2)])
+def test_the_times_of_dead_letters_take_few_lines_on_a_laptop(visit, settings, language, lines):
+    settings.LANGUAGE_CODE = language
+    job = make_job("failed", attempts=1, finished_at=timezone.now() - timedelta(minutes=39))
+    make_attempt(job, message="No such subscription. " * 9)
+    page = visit(viewport={"width": 1280, "height": 800})
+
+    page.goto(MAIN_PAGES["Dead letters"])
+
+    assert 1 <= page.locator("td.pgqueue-time time").first.evaluate("time => time.getClientRects().length") <= lines
+
+
 @pytest.mark.usefixtures("_in_each_language")
 def test_tables_fit_a_laptop_and_a_phone(visit):
     busy_site.fill()
