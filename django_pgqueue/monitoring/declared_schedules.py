@@ -20,6 +20,7 @@ from django_pgqueue.problems.problem import Problem, Severity, quoted
 SILENCING_HINT = "If that is intended, silence django_pgqueue.W005."
 
 _found_by_tasks: set[str] | None = None  # The names of the schedules that a worker finds, if that is known.
+_first_errors: dict[str, BaseException] = {}  # of importing the tasks, by app
 
 
 @contextmanager
@@ -31,12 +32,19 @@ def importing_tasks_first() -> Iterator[None]:
     """
     global _found_by_tasks
     # A task source may import the URLs itself, and its system checks may depend on the order.
-    if not (registry.has_sources() or schedules.declared_outside_tasks or registry.import_errors()):
-        _found_by_tasks = set(schedules.declared)
+    if not (registry.has_sources() or schedules.declared_outside_tasks):
+        _first_errors.update(registry.import_errors())
+        _found_by_tasks = None if _first_errors else set(schedules.declared)
     try:
         yield
     finally:
         _found_by_tasks = None
+        _first_errors.clear()
+
+
+def import_errors() -> dict[str, BaseException]:
+    """Like `registry.import_errors`. A second try may fail only because the first has registered something."""
+    return {name: _first_errors.get(name, error) for name, error in registry.import_errors().items()}
 
 
 def left_out(alias: str) -> Iterator[Problem]:

@@ -111,7 +111,7 @@ def examine_tasks(alias: str) -> list[Problem]:
     """Return a problem for tasks that can't be imported, and for jobs and schedules that can't run here."""
     with read_transaction(alias) as connection:
         calls, schedules = diagnostics.calls(connection), diagnostics.stored_schedules(connection)
-    found = [_unimportable_tasks(name, error) for name, error in registry.import_errors().items()]
+    found = [_unimportable_tasks(name, error) for name, error in declared_schedules.import_errors().items()]
     found += filter(None, [*map(_incompatibility, calls), *map(_incompatibility, schedules)])
     found += _unreadable_timings(schedules)
     found += declared_schedules.left_out(alias)

@@ -142,3 +142,10 @@ def test_doctor_accepts_a_schedule_that_the_urls_import_and_the_tasks_discover(i
     settings.ROOT_URLCONF = "billing.urls"
 
     assert pgqueue("doctor", "--tasks", skip_checks=False) == "No problems found.\n"
+
+
+def test_doctor_reports_the_first_error_of_a_module_that_cannot_be_imported_twice(install, pgqueue):
+    tasks = "import billing\nassert not hasattr(billing, 'counter')\nbilling.counter = 1\nimport missing_package"
+    install({"tasks.py": tasks})
+
+    assert "missing_package" in pgqueue("doctor", "--tasks", skip_checks=False, code=1)
