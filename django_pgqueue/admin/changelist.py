@@ -141,7 +141,8 @@ def pinned_job_ids(jobs: models.QuerySet) -> list[int]:
     failed = jobs.filter(status=Status.FAILED, finished_at__gt=Now() - timedelta(days=1)).order_by(
         "-finished_at", "-pk"
     )
-    return [pk for pinned in (running, failed) for pk in pinned.values_list("pk", flat=True)[:PINNED_ROWS]]
+    with index_scans(jobs.db):
+        return [pk for pinned in (running, failed) for pk in pinned.values_list("pk", flat=True)[:PINNED_ROWS]]
 
 
 def access_for(jobs: models.QuerySet, query: Mapping[str, Any]) -> Access:

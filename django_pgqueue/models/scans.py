@@ -64,7 +64,7 @@ def _newest(jobs: models.QuerySet, limit: int | None) -> list[int]:
 
 def newest_ids(jobs: models.QuerySet, limit: int) -> list[int]:
     """Return the newest *limit* IDs of *jobs*, however old they are."""
-    if conditions.required_attempt(jobs) is None and uses_projects_index(jobs):
+    if conditions.required_attempt(jobs) is None and uses_projects_index(jobs.order_by("-pk")[:limit]):
         return _newest(jobs, limit)
     if Candidates.of(jobs) is not None:
         return scan(jobs, limit, EVERYWHERE).ids

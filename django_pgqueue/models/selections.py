@@ -123,7 +123,8 @@ class _Reader:
         self._size = size
         self._counts_done = counts_done
         # Such an index may spare a task's long history. It may be partial, so the planner must see the status.
-        self._has_projects_index = required_attempt(jobs) is None and uses_projects_index(self._jobs)
+        first_step = self._jobs.order_by("pk")[:size]
+        self._has_projects_index = required_attempt(jobs) is None and uses_projects_index(first_step)
         self._candidates = None if self._has_projects_index else Candidates.of(self._jobs)
         self._may_read_slices = not has_selective_index(jobs)
         self._has_read_slice = False

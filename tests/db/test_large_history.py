@@ -251,6 +251,14 @@ def test_actions_and_lists_use_a_projects_index_of_done_jobs(pgqueue):  # noqa: 
         assert pgqueue("list", "--status", "done", "--queue", "email").split()[0] == str(job.pk)
 
 
+def test_a_projects_index_of_tasks_does_not_slow_the_list_of_a_task(pgqueue):  # noqa: F811
+    run_sql("CREATE INDEX ON django_pgqueue_job (task_path)")
+    run_sql("ANALYZE django_pgqueue_job (task_path, status)")
+
+    with reading_at_most(DONE // 3):  # The planner may read that task's jobs, but not the newer ones.
+        assert len(pgqueue("list", "--task", MONDAY).splitlines()) == 20
+
+
 def test_a_frequent_task_with_a_rare_filter_is_listed_in_few_statements(pgqueue, monkeypatch):  # noqa: F811
     monkeypatch.setattr(slices, "SLICE_ROWS", 5_000)
     frequent = Job.objects.filter(task_path=FREQUENT, status="done").order_by("-pk").values_list("pk", flat=True)

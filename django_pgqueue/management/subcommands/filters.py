@@ -21,7 +21,7 @@ from django_pgqueue.models import Job
 from django_pgqueue.models.candidates import newest_done_jobs, not_done
 from django_pgqueue.models.conditions import by_ids
 from django_pgqueue.models.querysets import JobQuerySet
-from django_pgqueue.models.scans import EVERYWHERE, NEWEST, newest_ids, scan
+from django_pgqueue.models.scans import EVERYWHERE, newest_ids
 from django_pgqueue.models.search import Search, with_last_error
 from django_pgqueue.models.slices import has_id, whole_table
 from django_pgqueue.models.statuses import STATES, in_any, index_ranges, index_scans
@@ -157,14 +157,15 @@ def _task_paths(command: Invocation, value: str) -> list[str]:
 def _recent(command: Invocation, column: str) -> set[str]:
     """Return the values of *column* among the backend's newest jobs."""
     jobs = command.jobs
-    with index_scans(jobs.db):
-        newest = list(whole_table(jobs).order_by("-pk").values_list("backend", column)[:RECENT_JOBS])
-    if all(backend == command.backend.alias for backend, _ in newest):
-        return {value for _, value in newest}
-    # Other backends may fill the table, and no index has the backend.
-    ids = scan(jobs, RECENT_JOBS, NEWEST).ids + newest_ids(not_done(jobs), RECENT_JOBS)
-    ids += (newest_done_jobs(jobs.db) or {}).values()
-    return set(by_ids(jobs, ids).order_by("-pk").values_list(column, flat=True)[:RECENT_JOBS])
+    for size in (RECENT_JOBS, 10 * RECENT_JOBS):  # No index has the backend.
+        with index_scans(jobs.db):
+            newest = list(whole_table(jobs).order_by("-pk").values_list("backend", column)[:size])
+        values = [value for backend, value in newest if backend == command.backend.alias]
+        if len(values) >= RECENT_JOBS or len(newest) < size:
+            return set(values[:RECENT_JOBS])
+    # Other backends fill the table, so add the jobs that an index finds.
+    ids = [*newest_ids(not_done(jobs), RECENT_JOBS), *(newest_done_jobs(jobs.db) or {}).values()]
+    return {*values, *by_ids(jobs, ids).order_by("-pk").values_list(column, flat=True)[:RECENT_JOBS]}
 
 
 def full_task_path(name: str, paths: Collection[str]) -> str:
