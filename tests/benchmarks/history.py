@@ -68,7 +68,7 @@ def cases(options: Options) -> list[Case]:
 
 
 def _run(system: System, filled: Callable[[], str], request: str) -> Measurements:
-    return Stage(system, WITH_ADMIN, filled()).drive("request", request)
+    return Stage(system, WITH_ADMIN, filled()).drive("operate", request)
 
 
 def _build_index(system: System, filled: Callable[[], str]) -> Measurements:

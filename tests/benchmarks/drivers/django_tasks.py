@@ -65,7 +65,7 @@ def main(arguments: list[str]) -> None:
             from .pages import time_page
 
             print_result(**time_page(url))
-        case ["request", text]:
+        case ["operate", text]:
             from .pages import time_request
 
             print_result(**time_request(text))
