@@ -141,8 +141,7 @@ def pinned_job_ids(jobs: models.QuerySet) -> list[int]:
     failed = jobs.filter(status=Status.FAILED, finished_at__gt=Now() - timedelta(days=1)).order_by(
         "-finished_at", "-pk"
     )
-    with index_scans(jobs.db):
-        return [pk for pinned in (running, failed) for pk in pinned.values_list("pk", flat=True)[:PINNED_ROWS]]
+    return [pk for pinned in (running, failed) for pk in pinned.values_list("pk", flat=True)[:PINNED_ROWS]]
 
 
 def access_for(jobs: models.QuerySet, query: Mapping[str, Any]) -> Access:

@@ -52,6 +52,7 @@ def history(request, django_db_setup, django_db_blocker):
     with django_db_blocker.unblock(), transaction.atomic():
         run_sql("SET CONSTRAINTS ALL IMMEDIATE; SET LOCAL max_parallel_workers_per_gather = 0")
         run_sql("TRUNCATE django_pgqueue_job CASCADE")  # so that the rollback also restores the table's size
+        run_sql("DELETE FROM pg_statistic WHERE starelid = 'django_pgqueue_job'::regclass")  # of earlier tests
         if request.param not in ("fresh", "none"):
             fill(300, request.param, f"'{RARE}'")
             run_sql("ANALYZE django_pgqueue_job; DELETE FROM django_pgqueue_job")
