@@ -112,6 +112,8 @@ def test_a_queue_with_only_old_jobs_is_not_called_unknown(pgqueue, monkeypatch, 
 @pytest.mark.parametrize("newer", [{"pk": 10**15}, {"backend": "other"}], ids=["after pruning", "of another backend"])
 def test_a_removed_task_is_found_by_its_name_far_behind_newer_jobs(pgqueue, monkeypatch, status, newer):
     monkeypatch.setattr(filters, "RECENT_JOBS", 2)
+    for _ in range(2):
+        make_job("done")
     job = make_job(status, task_path="shop.tasks.removed")
     for _ in range(20 if "backend" in newer else 1):
         make_job("done", **newer)

@@ -260,6 +260,13 @@ def test_a_projects_index_of_tasks_does_not_slow_the_list_of_a_task(pgqueue):  #
         assert len(pgqueue("list", "--task", MONDAY).splitlines()) == 20
 
 
+def test_a_task_whose_jobs_are_spread_out_is_searched_without_the_others(pgqueue):  # noqa: F811
+    run_sql("UPDATE django_pgqueue_job SET task_path = 'shop.spread' WHERE mod(id, 50) = 0 AND status = 'done'")
+
+    with reading_at_most(FEW):
+        assert pgqueue("list", "--task", "shop.spread", "--queue", "email", "--json").strip() == "[]"
+
+
 def test_a_frequent_task_with_a_rare_filter_is_listed_in_few_statements(pgqueue, monkeypatch):  # noqa: F811
     monkeypatch.setattr(slices, "SLICE_ROWS", 5_000)
     frequent = Job.objects.filter(task_path=FREQUENT, status="done").order_by("-pk").values_list("pk", flat=True)

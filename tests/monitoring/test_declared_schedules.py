@@ -134,6 +134,7 @@ def test_doctor_fails_for_a_schedule_that_only_the_urls_import(install, pgqueue,
 
     assert f"'billing.{name}.invoice' is declared in code but does not run, because no tasks module" in output
     assert "probably" not in output
+    assert "declared in code" not in pgqueue("doctor", "--tasks")  # Now the order of the imports is unknown.
 
 
 def test_doctor_accepts_a_schedule_that_the_urls_import_and_the_tasks_discover(install, pgqueue, settings):

@@ -1,17 +1,20 @@
 """When a child runs admission checks and accepts offers, and which of the admitted jobs it claims."""
 
+from math import inf
+
+import psycopg
 import pytest
 from django.db import connection
 
 from django_pgqueue.core.queues import Queues
 from django_pgqueue.db.controls import paused_queues
-from django_pgqueue.db.limits import offers
+from django_pgqueue.db.limits import admission, offers
 from django_pgqueue.db.scan import ScanResult
 from django_pgqueue.models import LaneCall, LaneFloor, LaneOffer
 from django_pgqueue.worker.claiming import admission_checks
 from django_pgqueue.worker.claiming.admission_checks import AdmissionChecker
 from django_pgqueue.worker.claiming.cursors import DatabaseClock
-from tests.support.helpers import enqueue, row
+from tests.support.helpers import enqueue, enqueue_jobs, row, worker_session
 from tests.support.limits import ORDER, enqueue_in
 from tests.support.rows import from_now
 
@@ -98,3 +101,52 @@ def test_a_scan_neither_hastens_nor_cancels_the_retry_of_failed_checks(checker, 
 
     clock.now += 1
     assert checker.is_due(wanted=1)
+
+
+def test_slow_scans_start_at_a_cursor_but_soon_look_for_late_commits(checker, clock, monkeypatch):
+    starts = []
+
+    def admit(connection, since, **options):
+        starts.append(since)
+        return admission.Admission(scan_seconds=1.0, backlog_since=100.0)
+
+    monkeypatch.setattr(admission, "admit", admit)
+
+    for seconds, is_full in ((0, True), (1, False), (admission_checks.MAX_PAUSE_SECONDS, True)):
+        clock.now += seconds
+        scan_start = checker.since
+        checker.check(connection, wanted=0)
+
+        assert (scan_start == -inf, starts[-1] == -inf) == (is_full, is_full)
+
+
+@pytest.mark.parametrize(("second", "backs_off"), [(psycopg.errors.CheckViolation(), True), (OSError(), False)])
+def test_checks_back_off_only_if_isolating_a_refused_row_does_not_help(checker, second, backs_off):
+    for error in (psycopg.errors.CheckViolation(), second, second):
+        checker.failed(error, is_cause=False)
+
+    assert checker.is_due() != backs_off
+
+
+def test_an_unusable_table_of_overrides_does_not_stop_claims(checker, clock, monkeypatch):
+    def revoke(*arguments):
+        raise psycopg.errors.LockNotAvailable
+
+    monkeypatch.setattr(admission, "revoke_overridden", revoke)
+
+    with worker_session() as session:
+        checker.look_for_overrides(session)
+
+    assert checker.look_for_overrides_at > clock.now
+
+
+def test_the_next_job_of_an_order_skips_the_backlog(make_driver):
+    first, second = enqueue_in([ORDER] * 2)
+    driver = make_driver(concurrency=1)
+    driver.run_until(lambda: driver.ids_in_flight == {first})
+    backlog = enqueue_jobs(30)
+
+    driver.finish(1)
+    driver.run_until(lambda: row(second, "status") != ("blocked",))
+
+    assert (row(second, "status"), row(backlog[-1], "status")) == (("running",), ("pending",))

@@ -7,6 +7,7 @@ from django.db import connection
 
 from django_pgqueue import Unavailable
 from django_pgqueue.compat import task_backends
+from django_pgqueue.core.outcomes import Postponed
 from django_pgqueue.core.queues import Queues
 from django_pgqueue.db.controls import paused_queues
 from django_pgqueue.models import Job, JobAttempt, Pause
@@ -90,6 +91,21 @@ def test_only_one_child_claims_a_probe(make_driver, mails):
         poll_and_claim(driver)
 
     assert [driver.ids_in_flight for driver in drivers] == [{mails[0]}, set(), set()]
+
+
+def test_a_probe_of_a_paused_task_allows_only_one_more(make_driver, mails):
+    begin_outage()
+    make_probe_due()
+    driver = make_driver()
+    driver.run_until(lambda: driver.ids_in_flight == {mails[0]})
+
+    driver.finish(1, lambda claim: Postponed(claim, 600.0))
+    driver.run_until(lambda: driver.ids_in_flight == {mails[1]})
+    driver.run_next()
+    for _ in range(3):
+        poll_and_claim(driver)
+
+    assert not driver.ids_in_flight
 
 
 def test_a_worker_for_other_queues_leaves_the_probe(make_driver, mails):
