@@ -182,6 +182,14 @@ def _no_attempt_is_left():
 
 
 @pytest.fixture(autouse=True)
+def _forget_earlier_wrappers():
+    """The main thread remembers each wrapper that connects. For a broken one, ``run_jobs()`` would reset all."""
+    from django_pgqueue.execution.connections import wrappers
+
+    wrappers._clear_wrapper_cache()
+
+
+@pytest.fixture(autouse=True)
 def _clear_admin_caches():
     from django_pgqueue.admin import filters
     from django_pgqueue.admin.overview import periods
