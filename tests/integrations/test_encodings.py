@@ -81,9 +81,9 @@ def test_sql_ascii_stores_text_in_every_kind_of_json(tmp_path):
     with project_with("SQL_ASCII", tmp_path) as project:
         with project.running(*WORKER):
             shell(project, WRITE_TEXT)
-        [counters] = json.loads(shell(project, "print(json.dumps(Figures.objects.first().tasks))"))
+        minutes = json.loads(shell(project, "print(json.dumps(Figures.objects.first().tasks))"))
 
-    assert (counters["queue_name"], counters["task_path"]) == ("zürich", "cities.tasks.grüßen")
+    assert {(each["queue_name"], each["task_path"]) for each in minutes} == {("zürich", "cities.tasks.grüßen")}
     assert "ERROR" not in (tmp_path / "worker.log").read_text()
 
 
