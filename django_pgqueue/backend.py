@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 from django.apps import apps
 from django.core.checks import CheckMessage
-from django.db import ProgrammingError, connections, transaction
+from django.db import ProgrammingError, connections
 from django.db.transaction import TransactionManagementError
 
 from . import registry
@@ -38,7 +38,7 @@ from .core.keys import NO_KEYS, Keys, resolve_keys, validate_key
 from .core.serialization import EncodedCall, NormalizedCall
 from .core.task_options import options_of
 from .core.text import short_repr
-from .db.base import is_schema_missing
+from .db.base import atomic, is_schema_missing
 from .db.client.reconnect import migrate_command
 from .db.controls import actions
 from .db.dependencies import enqueue as dependencies
@@ -196,7 +196,7 @@ class PgQueueBackend(ConfiguredBackend):
             yield ids
             return
         connection = connections[self.database]
-        with transaction.atomic(using=self.database):
+        with atomic(self.database):
             dependencies.lock(connection, depends_on, task.module_path, [key for key in job_keys if key])
             yield ids
             dependencies.insert(connection, ids, depends_on)

@@ -15,7 +15,7 @@ from contextlib import suppress
 from datetime import datetime
 from typing import NamedTuple
 
-from django.db import connections, transaction
+from django.db import connections
 from django.utils.translation import gettext
 
 from . import registry
@@ -26,6 +26,7 @@ from .core.errors import storable_text
 from .core.formatting import format_timestamp
 from .core.overrides import Limits, Override, Rate
 from .core.task_options import options_of
+from .db.base import atomic
 from .db.limits import overrides
 from .models import Job
 from .models.databases import jobs_database
@@ -92,7 +93,7 @@ def override_limit(
         "note": found.scrub(storable_text(str(note))),
     }
     per_second = limits.rate.per_second if limits.rate else None
-    with transaction.atomic(using):
+    with atomic(using):
         overrides.store(connections[using], found.name, limits.max_running, per_second, seconds, details)
         stored = read_overrides(connections[using], [found.name]).get(found.name) if seconds else None
     new = limits.applied_to(found.declared)
@@ -108,7 +109,7 @@ def reset_limit(group: str | Task, *, using: str | None = None) -> LimitChange |
     found = _find(group, using)
     if found.override is None:
         return None
-    with transaction.atomic(using):
+    with atomic(using):
         overrides.delete(connections[using], found.name)
     return LimitChange(found.label, found.limits, found.declared or Limits(), may_exceed_declared=False, warnings=[])
 

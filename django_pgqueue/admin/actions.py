@@ -21,7 +21,7 @@ from django.contrib.admin.templatetags.admin_urls import add_preserved_filters
 from django.contrib.admin.utils import unquote
 from django.contrib.auth import get_permission_codename
 from django.core.exceptions import PermissionDenied
-from django.db import IntegrityError, models, transaction
+from django.db import IntegrityError, models
 from django.db.models.functions import Now
 from django.http import HttpRequest, HttpResponse, HttpResponseNotAllowed, HttpResponseRedirect
 from django.template.response import TemplateResponse
@@ -35,6 +35,7 @@ from django_pgqueue.core import edit_warnings
 from django_pgqueue.core.backends import backends_in
 from django_pgqueue.core.formatting import AtLeast
 from django_pgqueue.core.states import Status
+from django_pgqueue.db.base import atomic
 from django_pgqueue.exceptions import JobBusy, JobKeyHeld
 from django_pgqueue.models import Job
 from django_pgqueue.models.calls import call_of, describe_doubt, describe_edited_time
@@ -460,7 +461,7 @@ class JobActionsAdmin(ReadOnlyAdmin):
         call = call_of(job)
         values = {"id": job.pk, "job_key": call.scrub(job.job_key or ""), "call": call}
         try:
-            with transaction.atomic(using=job._state.db), edit_warnings.collecting() as warnings:
+            with atomic(job._state.db or self.database), edit_warnings.collecting() as warnings:
                 if form is not None:
                     form.check_is_current(job)
                 result = getattr(job, action.name)(**options, by=operator_name(request))

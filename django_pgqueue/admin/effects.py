@@ -10,7 +10,7 @@ from typing import Any
 from django import forms
 from django.contrib import admin, messages
 from django.contrib.admin.views.main import ChangeList
-from django.db import models, transaction
+from django.db import models
 from django.http import HttpRequest, HttpResponse
 from django.template.response import TemplateResponse
 from django.urls import reverse
@@ -23,6 +23,7 @@ from django.utils.translation import gettext_lazy as _
 from django_pgqueue.core import serialization
 from django_pgqueue.core.errors import storable_text
 from django_pgqueue.core.states import Status
+from django_pgqueue.db.base import atomic
 from django_pgqueue.models import Job
 from django_pgqueue.models.calls import PREVIEW_BYTES
 from django_pgqueue.models.effects import (
@@ -205,7 +206,7 @@ class EffectAdmin(ReadOnlyAdmin):
 
     def _answer_many(self, request: HttpRequest, effects: list[Any], form: OutcomeForm) -> None:
         for effect in effects:
-            with transaction.atomic(using=self.database):
+            with atomic(self.database):
                 self.save_model(request, effect, form, change=True)
                 self.log_change(request, effect, self.construct_change_message(request, form, None))
         if count := sum(effect.is_answered for effect in effects):

@@ -15,6 +15,7 @@ from typing import Any, Protocol, TypeGuard
 
 import django.db
 import psycopg
+from django.db import transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 from psycopg.pq import TransactionStatus
 
@@ -125,6 +126,25 @@ def unpooled_copy(connection: BaseDatabaseWrapper) -> BaseDatabaseWrapper:
     copy.settings_dict["OPTIONS"].pop("pool", None)
     copy.settings_dict["AUTOCOMMIT"] = True  # or a receiver of connection_created could begin a transaction
     return copy
+
+
+def atomic(using: str, *, savepoint: bool = True) -> transaction.Atomic:
+    """
+    Return ``transaction.atomic()`` for a block of ours that may be rolled back on the project's connection.
+
+    A backend may set up its session when it creates a cursor, and only once, as django-tenants can for its search path.
+    The rollback would undo that, so it has to happen before the transaction begins. A savepoint has a cursor anyway.
+    """
+    connection = django.db.connections[using]
+    if not connection.in_atomic_block:
+        connection.cursor().close()
+    return transaction.atomic(using, savepoint=savepoint)
+
+
+def is_outside_transaction(connection: BaseDatabaseWrapper) -> bool:
+    """Return whether `atomic` would begin a transaction on PostgreSQL. ``run_jobs()`` only emulates that."""
+    is_autocommit = connection.vendor == "postgresql" and connection.get_autocommit()
+    return is_autocommit and not is_session_in_transaction(connection)
 
 
 def fetch(connection: Connection, sql: str, parameters: Mapping[str, Any]) -> list[tuple]:

@@ -19,6 +19,7 @@ from psycopg.pq import TransactionStatus
 from django_pgqueue.core.conf import MAX_JOB_KEY_LENGTH, is_job_key
 from django_pgqueue.core.text import short_repr
 from django_pgqueue.db import consumed_messages
+from django_pgqueue.db.base import atomic
 
 PRUNE_CHANCE = 0.01  # per message; on average, a prune can delete ten times the records added since the last one
 
@@ -100,7 +101,7 @@ def _consume(message_id: object, consumer: str, using: str) -> Iterator[bool]:
             f"A message id must be a UUID, an integer, or a string of 1 to {MAX_JOB_KEY_LENGTH} characters, "
             f"not {short_repr(message_id)}."
         )
-    with transaction.atomic(using):
+    with atomic(using):
         is_new = consumed_messages.record(connections[using], consumer, str(message_id))
         yield is_new
         if not is_new:

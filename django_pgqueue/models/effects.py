@@ -6,7 +6,7 @@ from datetime import timedelta
 from itertools import chain
 from typing import Any, NamedTuple
 
-from django.db import connections, models, transaction
+from django.db import connections, models
 from django.db.models import Q
 from django.db.models.expressions import RawSQL
 from django.utils.translation import gettext_lazy as _
@@ -17,6 +17,7 @@ from django_pgqueue.core.conf import MAX_JOB_KEY_LENGTH
 from django_pgqueue.core.jsonb import JsonbEncoder
 from django_pgqueue.core.states import Status
 from django_pgqueue.db import effects
+from django_pgqueue.db.base import atomic
 from django_pgqueue.functions import ClockTimestamp
 
 from . import calls
@@ -129,7 +130,7 @@ def is_answerable(effect: Any, *, happened: bool = True) -> bool:
 def record_outcome(effect: Effect, seen: str, *, happened: bool, result: Any = None) -> bool:
     """Record an operator's answer and unhold the effect's jobs, unless it no longer has the token *seen*."""
     alias = database_of(effect)
-    with transaction.atomic(using=alias):
+    with atomic(alias):
         if happened:
             return effects.answer_happened(connections[alias], effect.key, seen, result)
         return effects.not_happened(connections[alias], effect.key, seen)

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Self
 
 from django.core.checks import CheckMessage
 from django.core.validators import MinValueValidator
-from django.db import connections, models, transaction
+from django.db import connections, models
 from django.db.models import F, Q, Value
 from django.db.models.functions import Coalesce
 from django.utils.translation import gettext_lazy as _
@@ -37,7 +37,7 @@ from django_pgqueue.core.history import HistoryEntry, read_history
 from django_pgqueue.core.jsonb import JsonbEncoder
 from django_pgqueue.core.parsing import Duration
 from django_pgqueue.core.states import FINISHED, LIVE, WAITING, AttemptOutcome, CancelReason, Status
-from django_pgqueue.db.base import unpooled_copy
+from django_pgqueue.db.base import atomic, unpooled_copy
 from django_pgqueue.db.controls import actions
 from django_pgqueue.db.controls.edits import WaitingEditor
 from django_pgqueue.db.monitoring.stacks import request_stack
@@ -402,7 +402,7 @@ class Job(models.Model):
         """
         alias = database_of(self)
         jobs = type(self)._base_manager.using(alias)
-        with transaction.atomic(using=alias):  # keeps the row locked, so that the last entry is this one
+        with atomic(alias):  # keeps the row locked, so that the last entry is this one
             if not self._change(actions.RUN_AGAIN, by):
                 return None
             return jobs.get(pk=jobs.values_list("history", flat=True).get(pk=self.pk)[-1]["details"]["job"])

@@ -23,7 +23,7 @@ from django_pgqueue.core.parsing import MAX_SECONDS, Duration, parse_duration
 from django_pgqueue.core.serialization import EncodedCall
 from django_pgqueue.db import enqueue as enqueueing
 from django_pgqueue.db import finalize, leases, pruning
-from django_pgqueue.db.base import ERRORS, PLANNER_SETTINGS_SQL, execute, is_lock_conflict, is_refusal
+from django_pgqueue.db.base import ERRORS, PLANNER_SETTINGS_SQL, atomic, execute, is_lock_conflict, is_refusal
 from django_pgqueue.db.batches import bounded_waits
 from django_pgqueue.db.claim import scan_and_claim
 from django_pgqueue.db.controls import actions
@@ -161,7 +161,7 @@ class JobManager(_JobManagerBase[M]):
         that job's.
         """
         texts = [call if isinstance(call, EncodedCall) else EncodedCall(*call) for call in calls]
-        with transaction.atomic(using=self._alias, savepoint=False):
+        with atomic(self._alias, savepoint=False):
             if not any(each.job_key for each in keys):
                 return enqueueing.insert_jobs(self._connection, template, texts, notify, [each.group for each in keys])
             ids = enqueueing.take_ids(self._connection, len(calls))
@@ -231,7 +231,7 @@ class JobManager(_JobManagerBase[M]):
         """Run the block in the caller's transaction, or else in a new one with a worker's planner settings."""
         connection = self._connection
         is_ours = not connection.in_atomic_block
-        with transaction.atomic(using=self._alias, savepoint=False):
+        with atomic(self._alias, savepoint=False):
             if is_ours:  # these settings last until the end of the transaction, and must not affect the caller's
                 execute(connection, PLANNER_SETTINGS_SQL)
             yield connection
@@ -246,7 +246,7 @@ class JobManager(_JobManagerBase[M]):
 
     @property
     def _atomic(self) -> Callable[[], AbstractContextManager[Any]]:
-        return partial(transaction.atomic, using=self._alias)
+        return partial(atomic, self._alias)
 
 
 def _lease(value: Duration) -> float:

@@ -27,7 +27,7 @@ from django_pgqueue.core.parsing import (
 from django_pgqueue.core.states import FINISHED, LIVE, WAITING, Status
 from django_pgqueue.core.times import parse_when
 from django_pgqueue.db import pruning
-from django_pgqueue.db.base import execute, fetch, is_lock_conflict, sqlstate_of
+from django_pgqueue.db.base import atomic, execute, fetch, is_lock_conflict, sqlstate_of
 from django_pgqueue.db.batches import bounded_waits
 from django_pgqueue.db.controls import actions, edits
 from django_pgqueue.db.controls.rescheduling import Rescheduler
@@ -295,7 +295,7 @@ class JobQuerySet(QueueQuerySet[M]):
         deleted = 0
         with self._counting_on_error(lambda: deleted):
             for batch in self._select(statuses, finished_at__lt=age).batches(only_applicable=True):
-                with transaction.atomic(using=using, savepoint=self._is_dry_run):
+                with atomic(using, savepoint=self._is_dry_run):
                     count = pruning.delete_finished(connections[using], [*batch], statuses, seconds, keep_blocking=True)
                     if self._is_dry_run:
                         transaction.set_rollback(True, using=using)
@@ -490,7 +490,7 @@ def _change_batch(
     action: actions.Action, using: str, ids: Sequence[int], each_batch: EachBatch | None, by: str
 ) -> Changed:
     connection = connections[using]
-    with transaction.atomic(using=using, savepoint=False):
+    with atomic(using, savepoint=False):
         until = time.monotonic() + BATCH_TIMEOUT_SECONDS
         done = _change_some(action, using, ids, by, until) if _may_write(using) else {}
         left = [job_id for job_id in ids if job_id not in done]
@@ -509,7 +509,7 @@ def _may_write(using: str) -> bool:
     It can't while an index is being built, for example, and trying each job would take very long.
     """
     try:
-        with transaction.atomic(using=using), bounded_waits(connections[using]):
+        with atomic(using), bounded_waits(connections[using]):
             execute(connections[using], "LOCK TABLE django_pgqueue_job IN ROW EXCLUSIVE MODE")
     except OperationalError as error:
         if not is_lock_conflict(error):
@@ -525,7 +525,7 @@ def _change_some(action: actions.Action, using: str, ids: Sequence[int], by: str
     Such jobs are found by bisection. After the monotonic time *until*, a part that fails is left out as a whole.
     """
     try:
-        with transaction.atomic(using=using), bounded_waits(connections[using], KEY_TIMEOUT_MILLISECONDS):
+        with atomic(using), bounded_waits(connections[using], KEY_TIMEOUT_MILLISECONDS):
             return action.change(connections[using], ids, by)
     except (IntegrityError, OperationalError) as error:
         if isinstance(error, OperationalError) and not is_conflict(error):

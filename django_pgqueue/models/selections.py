@@ -16,10 +16,11 @@ from itertools import islice
 from typing import Any, NamedTuple
 
 from django.core.exceptions import EmptyResultSet
-from django.db import models, transaction
+from django.db import models
 from django.db.models import expressions
 
 from django_pgqueue.core.states import Status
+from django_pgqueue.db.base import atomic
 
 from . import slices
 from .candidates import Candidates, unless_timed_out, uses_projects_index, without_done_index
@@ -182,7 +183,7 @@ class _Reader:
         """Read *jobs*, which go up to the ID *end*. If that exceeds ``statement_timeout``, leave them to steps."""
 
         def read() -> _Snapshot:
-            with transaction.atomic(jobs.db):
+            with atomic(jobs.db):
                 return _take_snapshot(jobs, ~models.Q(status=Status.DONE) if self._counts_done else None)
 
         if (found := unless_timed_out(jobs.db, read)) is None:

@@ -19,7 +19,7 @@ from django.utils.translation import pgettext_lazy
 
 from django_pgqueue import sql
 from django_pgqueue.core.states import CancelReason, Status
-from django_pgqueue.db.base import PLANNER_SETTINGS_SQL, execute, fetch
+from django_pgqueue.db.base import PLANNER_SETTINGS_SQL, atomic, execute, fetch
 
 from .slices import has_id
 
@@ -118,7 +118,7 @@ def shown_status(job: Any, now: datetime) -> str:
 @contextmanager
 def index_scans(using: str, settings_sql: str = PLANNER_SETTINGS_SQL) -> Iterator[None]:
     """Force index scans. The planner underestimates blocked jobs, and would fetch and sort them all."""
-    with transaction.atomic(using):
+    with atomic(using):
         execute(connections[using], settings_sql)
         yield
         transaction.set_rollback(True, using)  # SET LOCAL would otherwise last for the caller's transaction

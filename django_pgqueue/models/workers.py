@@ -5,13 +5,13 @@ from contextlib import contextmanager
 from datetime import timedelta
 from typing import Literal, NamedTuple, Self
 
-from django.db import OperationalError, connections, models, transaction
+from django.db import OperationalError, connections, models
 from django.utils import timezone
 from django.utils.translation import gettext_lazy as _
 
 from django_pgqueue.compat import alters_data
 from django_pgqueue.core.jsonb import JsonbEncoder
-from django_pgqueue.db.base import is_lock_conflict, sqlstate_of
+from django_pgqueue.db.base import atomic, is_lock_conflict, sqlstate_of
 from django_pgqueue.db.batches import bounded_waits
 from django_pgqueue.db.workers import CLOCK_TOLERANCE_SECONDS, MAX_WAIT_SECONDS, SILENT_AFTER_SECONDS
 from django_pgqueue.exceptions import DrainNotSupported, WorkerBusy
@@ -89,7 +89,7 @@ class WorkerQuerySet(QueueQuerySet["Worker"]):
             if worker.can_drain and worker.is_drained != is_drained and worker.stopped_at is None
         ]
         changed: set[int] = set()
-        with transaction.atomic(using=using):
+        with atomic(using):
             rows = Worker.objects.using(using).filter(pk__in=ids, drained_at__isnull=is_drained)
             with _unless_busy(using):
                 unlocked = set(rows.select_for_update(skip_locked=True).values_list("pk", flat=True))
@@ -105,7 +105,7 @@ class WorkerQuerySet(QueueQuerySet["Worker"]):
 def _unless_busy(using: str) -> Iterator[None]:
     """Run the block in a savepoint. Abandon it if the table is locked, or a row has changed since the snapshot."""
     try:
-        with transaction.atomic(using=using), bounded_waits(connections[using]):
+        with atomic(using), bounded_waits(connections[using]):
             yield
     except OperationalError as error:
         if not is_lock_conflict(error) and sqlstate_of(error) != "40001":

@@ -9,7 +9,7 @@ from django.utils.translation import gettext
 
 from django_pgqueue.core.backends import ConfiguredBackend, backends_in, valid_backends_in
 from django_pgqueue.db import effects
-from django_pgqueue.db.base import PLANNER_SETTINGS_SQL, Connection, execute, is_lock_conflict
+from django_pgqueue.db.base import PLANNER_SETTINGS_SQL, Connection, atomic, execute, is_lock_conflict
 from django_pgqueue.db.controls import paused_tasks
 from django_pgqueue.db.controls.paused_queues import pauses
 from django_pgqueue.db.dependencies import reports
@@ -217,7 +217,7 @@ def queue_problems(scope: Scope, live: list[health.ReportedWorker], facts: JobFa
 @contextmanager
 def read_transaction(alias: str) -> Iterator[BaseDatabaseWrapper]:
     """Open a transaction with short timeouts and planner settings. It rolls back to restore the caller's."""
-    with transaction.atomic(using=alias):
+    with atomic(alias):
         connection = connections[alias]
         execute(connection, f"{TIMEOUTS_SQL}; {PLANNER_SETTINGS_SQL}")
         yield connection

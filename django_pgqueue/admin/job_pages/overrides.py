@@ -10,7 +10,7 @@ from uuid import UUID
 from django import forms
 from django.contrib import messages
 from django.core.exceptions import PermissionDenied
-from django.db import OperationalError, connections, transaction
+from django.db import OperationalError, connections
 from django.http import HttpRequest, HttpResponse, HttpResponseNotAllowed, HttpResponseRedirect
 from django.template.response import TemplateResponse
 from django.utils.translation import gettext
@@ -23,6 +23,7 @@ from django_pgqueue.admin.readonly import ReadOnlyAdmin
 from django_pgqueue.admin.visible_jobs import visible_calls
 from django_pgqueue.core.keys import UNLIMITED
 from django_pgqueue.core.overrides import Override
+from django_pgqueue.db.base import atomic
 from django_pgqueue.db.batches import bounded_waits
 from django_pgqueue.models import LaneCall
 from django_pgqueue.models.overrides import find_group, named_job, no_group_error, read_overrides
@@ -145,7 +146,7 @@ def reset_view(model_admin: ReadOnlyAdmin, request: HttpRequest) -> HttpResponse
 def _transaction(database: str) -> Iterator[None]:
     """Raise ``ValueError`` instead of waiting for an open transaction that has changed the same override."""
     try:
-        with transaction.atomic(database), bounded_waits(connections[database]):
+        with atomic(database), bounded_waits(connections[database]):
             yield
     except OperationalError as error:
         if not is_conflict(error):

@@ -4,14 +4,14 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from django.db import connections, transaction
+from django.db import connections
 from django.utils import timezone
 
 from django_pgqueue.core.formatting import to_local_time
 from django_pgqueue.core.job_result import Progress
 from django_pgqueue.core.parsing import parse_integer
 from django_pgqueue.core.states import STATUS_TIME_FIELDS, Status
-from django_pgqueue.db.base import execute
+from django_pgqueue.db.base import atomic, execute
 from django_pgqueue.models import Job
 from django_pgqueue.models.calls import CALL_COLUMNS, PREVIEW_BYTES, UNREADABLE, call_of, stored_json, with_json_text
 from django_pgqueue.models.conditions import by_ids
@@ -77,7 +77,7 @@ def _one_snapshot(using: str) -> Iterator[None]:
     """Keep short jobs from leaving their status between two statements. A caller's transaction stays as it is."""
     connection = connections[using]
     is_own = connection.vendor == "postgresql" and connection.get_autocommit()
-    with transaction.atomic(using):
+    with atomic(using):
         if is_own:
             execute(connection, "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
         yield
