@@ -23,7 +23,15 @@ from django_pgqueue.core.parsing import MAX_SECONDS, Duration, parse_duration
 from django_pgqueue.core.serialization import EncodedCall
 from django_pgqueue.db import enqueue as enqueueing
 from django_pgqueue.db import finalize, leases, pruning
-from django_pgqueue.db.base import ERRORS, PLANNER_SETTINGS_SQL, atomic, execute, is_lock_conflict, is_refusal
+from django_pgqueue.db.base import (
+    ERRORS,
+    PLANNER_SETTINGS_SQL,
+    atomic,
+    execute,
+    is_lock_conflict,
+    is_outside_transaction,
+    is_refusal,
+)
 from django_pgqueue.db.batches import bounded_waits
 from django_pgqueue.db.claim import scan_and_claim
 from django_pgqueue.db.controls import actions
@@ -230,7 +238,7 @@ class JobManager(_JobManagerBase[M]):
     def _transaction(self) -> Iterator[Any]:
         """Run the block in the caller's transaction, or else in a new one with a worker's planner settings."""
         connection = self._connection
-        is_ours = not connection.in_atomic_block
+        is_ours = is_outside_transaction(connection)
         with atomic(self._alias, savepoint=False):
             if is_ours:  # these settings last until the end of the transaction, and must not affect the caller's
                 execute(connection, PLANNER_SETTINGS_SQL)

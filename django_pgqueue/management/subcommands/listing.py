@@ -11,7 +11,7 @@ from django_pgqueue.core.formatting import to_local_time
 from django_pgqueue.core.job_result import Progress
 from django_pgqueue.core.parsing import parse_integer
 from django_pgqueue.core.states import STATUS_TIME_FIELDS, Status
-from django_pgqueue.db.base import atomic, execute
+from django_pgqueue.db.base import atomic, execute, is_outside_transaction
 from django_pgqueue.models import Job
 from django_pgqueue.models.calls import CALL_COLUMNS, PREVIEW_BYTES, UNREADABLE, call_of, stored_json, with_json_text
 from django_pgqueue.models.conditions import by_ids
@@ -76,7 +76,7 @@ def list_jobs(command: Invocation) -> None:
 def _one_snapshot(using: str) -> Iterator[None]:
     """Keep short jobs from leaving their status between two statements. A caller's transaction stays as it is."""
     connection = connections[using]
-    is_own = connection.vendor == "postgresql" and connection.get_autocommit()
+    is_own = is_outside_transaction(connection)
     with atomic(using):
         if is_own:
             execute(connection, "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
