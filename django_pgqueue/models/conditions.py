@@ -9,7 +9,7 @@ from copy import copy
 from functools import reduce
 from typing import Any, TypeVar
 
-from django.db import models
+from django.db import connections, models
 from django.db.models import expressions, functions, lookups
 from django.db.models.sql.where import AND, OR, NothingNode, WhereNode
 
@@ -122,6 +122,8 @@ def id_bounds(jobs: models.QuerySet) -> tuple[int, int]:
 
 def has_selective_index(jobs: models.QuerySet) -> bool:
     """Return whether *jobs* are selected by ID, or by a job key or group in the statuses that their indexes have."""
+    if not _is_on_postgresql(jobs):  # The table is empty, so the planner needs no help.
+        return True
 
     def is_given(column: str) -> bool:
         def mark(node: Any) -> Values:
@@ -137,6 +139,10 @@ def has_selective_index(jobs: models.QuerySet) -> bool:
         or (statuses <= {*LIVE} and is_given("task_path") and is_given("job_key"))
         or (statuses <= {*LIVE} - {Status.HELD} and is_given("lane"))
     )
+
+
+def _is_on_postgresql(jobs: models.QuerySet) -> bool:
+    return connections[jobs.db].vendor == "postgresql"
 
 
 def _possible_values(node: Any, of_condition: Callable[[Any], Values]) -> Values:
@@ -213,7 +219,8 @@ def without_status_indexes(jobs: Jobs) -> Jobs:
         return node
 
     jobs = jobs.all()
-    jobs.query.where = hide_status(jobs.query.where)
+    if _is_on_postgresql(jobs):
+        jobs.query.where = hide_status(jobs.query.where)
     return jobs
 
 

@@ -88,6 +88,8 @@ for page in ("", "job/", "job/1/change/", "worker/", "pause/", "pause/add/", "ef
 for call in (lambda: once("key", int), consume_once("id")(int), Job.objects.stats, find_problems):
     with pytest.raises(django.db.NotSupportedError, match=r"needs PostgreSQL.*ENGINE"):
         call()
+for filters in ({}, {"status": "failed"}, {"task_path": "shop.a", "job_key": "a"}, {"pk__range": (1, 3)}):
+    assert not any([*Job.objects.filter(**filters).cancel(), *Job.objects.filter(**filters).requeue()])
 call_command("migrate", "django_pgqueue", "zero", verbosity=0)
 print([name for name in django.db.connection.introspection.table_names() if "pgqueue" in name])
 """
