@@ -33,6 +33,7 @@ _PLAIN_EXPRESSIONS = (
     expressions.ExpressionWrapper,
     functions.Cast,
     functions.Coalesce,
+    functions.Collate,
     functions.Now,
     ClockTimestamp,
 )

@@ -10,7 +10,7 @@ from django.test.utils import CaptureQueriesContext
 
 from django_pgqueue.admin import changelist, filters
 from django_pgqueue.db import pruning
-from django_pgqueue.models import Job, candidates, pauses, querysets, scans, slices
+from django_pgqueue.models import Job, candidates, conditions, pauses, querysets, scans, slices
 from django_pgqueue.models.statuses import index_scans
 from tests.commands.conftest import pgqueue  # noqa: F401
 from tests.support.admin_pages import LIST, make_attempt, make_job, messages_of, run_action, shown_ids, text_of
@@ -288,3 +288,13 @@ def test_many_other_jobs_in_a_status_slow_neither_its_list_nor_a_search(pgqueue,
         assert len(pgqueue("list", "--status", status).splitlines()) == 20
     with reading_at_most(FEW):
         assert pgqueue(action, "--status", status, "--search", "needle").startswith("1 ")
+
+
+@pytest.mark.parametrize("status", ["pending", "failed"])
+def test_a_list_of_ids_is_not_compared_with_each_job_of_a_new_backlog(status):
+    fill(2_000, status)
+    ids = list(Job.objects.order_by("-pk").values_list("pk", flat=True)[:2_000])
+
+    plan = conditions.by_ids(Job.objects.filter(status=status), ids).explain()
+
+    assert "Index Cond: (id = ANY" in plan and "Join" not in plan and "Loop" not in plan
