@@ -71,7 +71,9 @@ def uses_projects_index(jobs: models.QuerySet) -> bool:
     with connections[jobs.db].cursor() as cursor:
         cursor.execute(f"EXPLAIN (FORMAT YAML) {sql}", parameters)
         names = re.findall(r'Index Name: "(.*)"', cursor.fetchone()[0])
-    return any(not (name.startswith("pgqueue_") or name.endswith("_pkey")) for name in names)
+    tables = [model._meta for model in apps.get_app_config("django_pgqueue").get_models()]
+    ours = {index.name for table in tables for index in (*table.indexes, *table.constraints)}
+    return any(not (name in ours or name.endswith("_pkey")) for name in names)
 
 
 def newest_done_jobs(using: str) -> dict[str, int] | None:

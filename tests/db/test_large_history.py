@@ -239,10 +239,11 @@ def test_an_action_uses_an_index_that_the_project_has_added():
         assert Job.objects.filter(task_path=FREQUENT, job_key="booking:7").hold().skipped == 1
 
 
-def test_actions_and_lists_use_a_projects_index_of_done_jobs(pgqueue):  # noqa: F811
+@pytest.mark.parametrize("name", ["shop_queue", "pgqueue_job_queue"])
+def test_actions_and_lists_use_a_projects_index_of_done_jobs(pgqueue, name):  # noqa: F811
     job = make_job("done", queue_name="email", finished_at=from_now(-60))
     fill(1_000, "done")
-    run_sql("CREATE INDEX ON django_pgqueue_job (queue_name, id) WHERE status = 'done'")
+    run_sql(f"CREATE INDEX {name} ON django_pgqueue_job (queue_name, id) WHERE status = 'done'")
     run_sql("ANALYZE django_pgqueue_job (queue_name, status, task_path)")
 
     for jobs in (Job.objects.all(), Job.objects.filter(task_path=FREQUENT)):
