@@ -15,7 +15,7 @@ from django_pgqueue.core.overrides import Limits, Override, Rate
 from django_pgqueue.core.task_options import options_of
 from django_pgqueue.db.base import Connection
 from django_pgqueue.db.limits import overrides
-from django_pgqueue.db.monitoring import health
+from django_pgqueue.db.monitoring.calls import stored_calls
 from django_pgqueue.functions import to_datetime
 
 from .calls import call_of
@@ -136,7 +136,7 @@ def _finished_job(name: str, using: str) -> int | None:
 
 
 def _scrubber(connection: Connection, job_id: int | None) -> Callable[[str], str]:
-    for row in health.stored_calls(connection, [job_id] if job_id else []):
+    for row in stored_calls(connection, [job_id] if job_id else []):
         return call_of(SimpleNamespace(**row._asdict())).scrub
     return str
 

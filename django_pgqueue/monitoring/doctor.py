@@ -33,7 +33,7 @@ from django_pgqueue.db.client.connection import is_pooled
 from django_pgqueue.db.client.reconnect import migrate_command
 from django_pgqueue.db.controls import paused_tasks
 from django_pgqueue.db.ddl import indexes, schema
-from django_pgqueue.db.monitoring import capacity, diagnostics, health
+from django_pgqueue.db.monitoring import capacity, diagnostics, heartbeats
 from django_pgqueue.db.monitoring.diagnostics import CallShape, Settings, SnapshotHolder, StoredSchedule, Table
 from django_pgqueue.db.monitoring.locks import Session
 from django_pgqueue.models import Job, Totals
@@ -444,11 +444,11 @@ def _unused_slots(connection: Connection, alias: str) -> Iterator[Problem]:
         for queue in Job.objects.db_manager(alias).stats().queues
         if (seconds := queue.oldest_seconds or 0) > LONG_WAIT_SECONDS and not (queue.is_paused or queue.has_outage)
     }
-    for worker in health.reported_workers(connection):
+    for worker in heartbeats.reported_workers(connection):
         others = [name for name in waits if not serves(worker, name)]
         if not others or worker.is_drained or not worker.is_alive:
             continue
-        if (free := worker.concurrency - health.count_running_of(connection, worker)) > 0:
+        if (free := worker.concurrency - heartbeats.count_running_of(connection, worker)) > 0:
             name = max(others, key=waits.__getitem__)
             yield Problem(
                 "unused_slots",

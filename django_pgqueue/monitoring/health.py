@@ -34,9 +34,11 @@ from django_pgqueue.db.client.connection import Session
 from django_pgqueue.db.client.reconnect import describe
 from django_pgqueue.db.controls import paused_tasks
 from django_pgqueue.db.controls.paused_queues import QueuePause, pauses
-from django_pgqueue.db.monitoring import health
-from django_pgqueue.db.monitoring.health import ReportedWorker
+from django_pgqueue.db.monitoring import heartbeats, waiting_jobs
+from django_pgqueue.db.monitoring.heartbeats import ReportedWorker
 from django_pgqueue.db.monitoring.locks import table_lockers
+from django_pgqueue.db.monitoring.schedules import FailingSchedule, failing_schedules
+from django_pgqueue.db.monitoring.statistics import COUNT_LIMIT
 from django_pgqueue.problems.clock import future_times
 from django_pgqueue.problems.commits import hanging_commits
 from django_pgqueue.problems.detection import queue_problems
@@ -89,7 +91,7 @@ class _Facts(NamedTuple):
     locked_by: str = ""
     dependents: int = 0
     maintenance: MaintenanceFacts = MaintenanceFacts()
-    schedules: list[health.FailingSchedule] = []
+    schedules: list[FailingSchedule] = []
     task_pauses: list[paused_tasks.PausedTask] = []
     overrides: list[Problem] = []
     future_times: list[Problem] = []
@@ -125,7 +127,7 @@ def _read(scope: Scope) -> _Facts:
     with closing(Session(scope.database, session_name("health"), writes=False)) as session:
         try:
             with session.transaction(STATEMENT_SECONDS) as connection:
-                reported = health.reported_workers(connection)
+                reported = heartbeats.reported_workers(connection)
                 if problem := hanging_commits(connection):
                     return _Facts(hanging_commits=problem)
         except psycopg.Error as error:
@@ -137,7 +139,7 @@ def _read(scope: Scope) -> _Facts:
         try:
             with session.transaction(STATEMENT_SECONDS) as connection:
                 jobs = JobFacts.read(connection, scope, workers, active_pauses, counted={})
-                by_queue = health.count_dependents(connection)
+                by_queue = waiting_jobs.count_dependents(connection)
                 dependents = sum(count for name, count in by_queue.items() if scope.includes_queue(name))
                 # Overdue pruning is only a warning, and the most expensive to check.
                 maintenance = MaintenanceFacts.read(connection, replace(scope, retention=None), workers)
@@ -158,13 +160,11 @@ def _read(scope: Scope) -> _Facts:
             return _Facts(None, workers, active_pauses, error, _locked_by(session, error))
 
 
-def _failing_schedules(
-    connection: Connection, scope: Scope, live: list[ReportedWorker]
-) -> list[health.FailingSchedule]:
+def _failing_schedules(connection: Connection, scope: Scope, live: list[ReportedWorker]) -> list[FailingSchedule]:
     if not (live and scope.runs_schedules):  # the lack of workers fails another check
         return []
     tolerance = schedule_tolerance(live, scope.max_wait)
-    return health.failing_schedules(connection, tolerance, backend=scope.backend, queues=sorted(scope.requested_queues))
+    return failing_schedules(connection, tolerance, backend=scope.backend, queues=sorted(scope.requested_queues))
 
 
 def _locked_by(session: Session, error: psycopg.Error) -> str:
@@ -239,9 +239,7 @@ def _workers_message(scope: Scope, workers: list[ReportedWorker]) -> str:
 
 def _jobs_message(jobs: JobFacts, dependents: int) -> str:
     blocked = "".join(
-        f" 1 job is {reason}."
-        if count == 1
-        else f" {format_count(capped(count, health.COUNT_LIMIT))} jobs are {reason}."
+        f" 1 job is {reason}." if count == 1 else f" {format_count(capped(count, COUNT_LIMIT))} jobs are {reason}."
         for count, reason in (
             (jobs.blocked, "blocked by an order key or a limit"),
             (dependents, "waiting for dependencies"),

@@ -15,7 +15,7 @@ from django_pgqueue.core.backends import valid_backends_in
 from django_pgqueue.core.counters import BUCKET_BOUNDS, MAX_TASKS, Counts, Histogram
 from django_pgqueue.db.controls import paused_tasks
 from django_pgqueue.db.limits import overrides
-from django_pgqueue.db.monitoring import health, statistics
+from django_pgqueue.db.monitoring import heartbeats, statistics
 from django_pgqueue.models import Job, Schedule
 from django_pgqueue.models.databases import jobs_database
 from django_pgqueue.models.stats import QueueStats, empty_queue
@@ -85,7 +85,7 @@ class StatsCollector:
 def _maintenance(connection: BaseDatabaseWrapper) -> Iterator[Metric]:
     overdue = dict.fromkeys(["recovery", "expiry", "pruning"], 0.0)
     failing = Counter(dict.fromkeys(overdue, 0))
-    reported = health.reported_workers(connection)
+    reported = heartbeats.reported_workers(connection)
     for backend in valid_backends_in(connection.alias):
         scope = Scope.for_backend(backend)
         live = scope.live_workers(reported)

@@ -12,14 +12,16 @@ from django_pgqueue.core.formatting import format_duration
 from django_pgqueue.core.text import manage_command
 from django_pgqueue.db import schedules
 from django_pgqueue.db.base import Connection
-from django_pgqueue.db.monitoring import health
+from django_pgqueue.db.monitoring import heartbeats
+from django_pgqueue.db.monitoring.heartbeats import ReportedWorker
+from django_pgqueue.db.monitoring.waiting_jobs import FutureJob
 
 from .problem import SHOWN_NAMES, Link, Problem, Severity, jobs_page, quoted
 from .scope import Scope
 from .workers import WORKERS_PAGE
 
 
-def future_times(connection: Connection, scope: Scope, reported: Sequence[health.ReportedWorker]) -> Iterator[Problem]:
+def future_times(connection: Connection, scope: Scope, reported: Sequence[ReportedWorker]) -> Iterator[Problem]:
     """Yield a problem for the schedules and the *reported* workers in *scope* whose times are in the future."""
     if scope.runs_schedules:
         waiting = schedules.waiting_for_clock(connection, scope.backend, sorted(scope.requested_queues))
@@ -27,10 +29,10 @@ def future_times(connection: Connection, scope: Scope, reported: Sequence[health
             yield _future_schedule(schedule, scope.backend)
     for worker in reported:
         if worker.is_ahead_of_clock and not worker.has_stopped and worker.backend in (None, scope.backend):
-            yield _future_heartbeat(worker, has_jobs=health.count_running_of(connection, worker) > 0)
+            yield _future_heartbeat(worker, has_jobs=heartbeats.count_running_of(connection, worker) > 0)
 
 
-def future_job(job: health.FutureJob) -> Problem:
+def future_job(job: FutureJob) -> Problem:
     text = gettext("The database clock was set back, so jobs such as %(job)s will start at least %(time)s late.") % {
         "job": job.id,
         "time": format_duration(job.seconds_ahead),
@@ -50,7 +52,7 @@ def _future_schedule(schedule: schedules.ScheduleState, backend: str) -> Problem
     return Problem("future_time", Severity.ERROR, text, remedy, Link("django_pgqueue_schedule_changelist", {}))
 
 
-def _future_heartbeat(worker: health.ReportedWorker, *, has_jobs: bool) -> Problem:
+def _future_heartbeat(worker: ReportedWorker, *, has_jobs: bool) -> Problem:
     text = gettext(
         "The database clock was set back, and the last heartbeat of worker %(worker)s is %(time)s in the future. "
         "If it has died, its jobs are not recovered until then."

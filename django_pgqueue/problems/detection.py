@@ -13,8 +13,11 @@ from django_pgqueue.db.base import PLANNER_SETTINGS_SQL, Connection, atomic, exe
 from django_pgqueue.db.controls import paused_tasks
 from django_pgqueue.db.controls.paused_queues import pauses
 from django_pgqueue.db.dependencies import reports
-from django_pgqueue.db.monitoring import health
+from django_pgqueue.db.monitoring import failures, heartbeats, running_jobs, waiting_jobs
+from django_pgqueue.db.monitoring.failures import FailingTask
+from django_pgqueue.db.monitoring.heartbeats import ReportedWorker
 from django_pgqueue.db.monitoring.locks import table_lockers
+from django_pgqueue.db.monitoring.schedules import failing_schedules
 from django_pgqueue.models import Job, Schedule
 from django_pgqueue.models.databases import jobs_database
 from django_pgqueue.models.pauses import unacknowledged_workers
@@ -73,9 +76,9 @@ class _Checks:
         self._alias = alias
         self._counted = counted
         self._backend_alias = next((backend.alias for backend in backends_in(alias)), "default")
-        self._reported = health.reported_workers(connection)
+        self._reported = heartbeats.reported_workers(connection)
         self._found: list[Problem] = []
-        self._live: list[health.ReportedWorker] = []  # of the backends that have been checked
+        self._live: list[ReportedWorker] = []  # of the backends that have been checked
         self._unscheduled: list[str] = []  # the backends that run no schedules
         self._unchecked: list[object] = []  # the searches that had to stop early
 
@@ -83,7 +86,7 @@ class _Checks:
         unusable_ids = self._check_schedule_setup()
         self._check_paused_tasks()
         self._check_overrides()
-        if not self._reported and health.is_unused(self._connection):
+        if not self._reported and waiting_jobs.is_unused(self._connection):
             self._check_commits()
             return self._found if unusable_ids else [*self._found, workers.first_steps()]
         for backend in valid_backends_in(self._alias):
@@ -130,11 +133,11 @@ class _Checks:
             self._found.append(jobs.schedules_off(backend.alias))
         self._found += workers.blocked_event_loops(live)
         if any(worker.is_drained for worker in live):
-            self._found += workers.drained_workers(live, health.draining_workers(self._connection))
+            self._found += workers.drained_workers(live, heartbeats.draining_workers(self._connection))
         has_middleware = bool(backend.settings.middleware)
         self._found += releases.outdated_workers(self._connection, scope, live, has_middleware=has_middleware)
 
-    def _check_maintenance(self, scope: Scope, live: list[health.ReportedWorker]) -> None:
+    def _check_maintenance(self, scope: Scope, live: list[ReportedWorker]) -> None:
         work = maintenance.MaintenanceFacts.read(self._connection, scope, live)
         self._found += maintenance.failing_routines(live)
         self._found += clock.future_times(self._connection, scope, self._reported)
@@ -145,14 +148,14 @@ class _Checks:
     def _check_lost_workers(self) -> None:
         for worker in self._reported:
             if not (worker.is_alive or worker.has_stopped) and worker.was_seen_within(RECENT_SECONDS):
-                self._found.append(workers.lost_worker(worker, health.count_running_of(self._connection, worker)))
+                self._found.append(workers.lost_worker(worker, heartbeats.count_running_of(self._connection, worker)))
         self._found += workers.missed_runs(self._reported)
 
-    def _check_tasks(self) -> list[health.FailingTask]:
+    def _check_tasks(self) -> list[FailingTask]:
         """Return the tasks that keep failing."""
-        failing = health.failing_tasks(self._connection, RECENT_SECONDS)
+        failing = failures.failing_tasks(self._connection, RECENT_SECONDS)
         self._found += tasks.failing_tasks(failing)
-        self._found += tasks.long_jobs(health.long_jobs(self._connection, HUNG_AFTER_SECONDS))
+        self._found += tasks.long_jobs(running_jobs.long_jobs(self._connection, HUNG_AFTER_SECONDS))
         return failing
 
     def _check_waiting_jobs(self) -> None:
@@ -163,16 +166,16 @@ class _Checks:
             self._unchecked.append(gettext("failed dependencies"))
 
     def _check_schedule_runs(self, unusable_ids: set[int]) -> None:
-        for schedule in health.failing_schedules(self._connection, schedule_tolerance(self._live), self._unscheduled):
+        for schedule in failing_schedules(self._connection, schedule_tolerance(self._live), self._unscheduled):
             if schedule.id not in unusable_ids:
                 self._found.append(jobs.failing_schedule(schedule))
 
-    def _check_older_failures(self, failing: list[health.FailingTask]) -> None:
+    def _check_older_failures(self, failing: list[FailingTask]) -> None:
         if not any(task.dead_letters for task in failing):
-            count, last_at = health.dead_letters(self._connection)
+            count, last_at = failures.dead_letters(self._connection)
             if last_at is not None:
                 self._found.append(tasks.dead_letters(count, last_at))
-        if not failing and health.has_unsearched_failures(self._connection, RECENT_SECONDS):
+        if not failing and failures.has_unsearched_failures(self._connection, RECENT_SECONDS):
             self._unchecked.append(gettext("failing tasks"))
 
     def _check_commits(self) -> None:
@@ -186,13 +189,13 @@ class _Checks:
             self._found.append(_all_well({problem.kind for problem in self._found}, self._live))
 
 
-def _all_well(kinds: set[str], live: list[health.ReportedWorker]) -> Problem:
+def _all_well(kinds: set[str], live: list[ReportedWorker]) -> Problem:
     if "paused_task" in kinds:
         return tasks.only_paused()
     return overrides.only_paused() if "paused_group" in kinds else workers.no_problems(live)
 
 
-def queue_problems(scope: Scope, live: list[health.ReportedWorker], facts: JobFacts) -> Iterator[Problem]:
+def queue_problems(scope: Scope, live: list[ReportedWorker], facts: JobFacts) -> Iterator[Problem]:
     """Yield the problems with the *live* workers and with the queues in *scope*."""
     if not live:
         yield workers.no_workers(scope)

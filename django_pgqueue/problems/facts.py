@@ -11,9 +11,12 @@ from django_pgqueue.db.base import Connection
 from django_pgqueue.db.claim import due
 from django_pgqueue.db.controls.paused_queues import QueuePause
 from django_pgqueue.db.limits.blocked_jobs import Blocked, StalledGroup, blocked, stalled_groups
-from django_pgqueue.db.monitoring import health
-from django_pgqueue.db.monitoring.health import JobOfUnknownTask, LongRunning, RefusedJob
+from django_pgqueue.db.monitoring import heartbeats, running_jobs, waiting_jobs
+from django_pgqueue.db.monitoring.calls import stored_calls
+from django_pgqueue.db.monitoring.heartbeats import RefusedJob, ReportedWorker
 from django_pgqueue.db.monitoring.locks import Wait, waits
+from django_pgqueue.db.monitoring.running_jobs import LongRunning
+from django_pgqueue.db.monitoring.waiting_jobs import FutureJob, JobOfUnknownTask
 from django_pgqueue.db.scan import QueueRange, scan_queues
 from django_pgqueue.models.calls import call_of
 
@@ -49,14 +52,14 @@ class JobFacts(NamedTuple):
     outages: list[QueuePause]
     blocked: int = 0
     unchecked: Sequence[object] = ()
-    future: health.FutureJob | None = None
+    future: FutureJob | None = None
 
     @classmethod
     def read(
         cls,
         connection: Connection,
         scope: Scope,
-        live: Sequence[health.ReportedWorker],
+        live: Sequence[ReportedWorker],
         pauses: list[QueuePause],
         counted: Mapping[str, int],
     ) -> "JobFacts":
@@ -74,21 +77,21 @@ class JobFacts(NamedTuple):
             if scope.includes_queue(each.queue_range.queue_name) and each.queue_range.queue_name not in paused
         ]
         due_ranges = due([*ranges, *(each.queue_range for each in blocked_ranges if each.ready)])
-        unknown, has_more_jobs = health.job_of_unknown_task(connection, ranges, scope.max_wait)
+        unknown, has_more_jobs = waiting_jobs.job_of_unknown_task(connection, ranges, scope.max_wait)
         interval = max((worker.run_interval or 0.0 for worker in live), default=0.0)
         stalled, has_more_groups = stalled_groups(connection, max(HUNG_AFTER_SECONDS, scope.max_wait) + interval)
         searches = [(UNKNOWN_TASKS, has_more_jobs), (STALLED_GROUPS, has_more_groups)]
-        future = [job for job in health.future_jobs(connection, ranges) if scope.includes_queue(job.queue_name)]
+        future = [job for job in waiting_jobs.future_jobs(connection, ranges) if scope.includes_queue(job.queue_name)]
         facts = cls(
             due=due_ranges,
             counts=_count_due(connection, due_ranges, blocked_ranges, counted),
             unknown=unknown,
             refused=[
                 job
-                for job in health.refused_jobs(connection, scope.silent_after)
+                for job in heartbeats.refused_jobs(connection, scope.silent_after)
                 if scope.includes_queue(job.queue_name)
             ],
-            running=health.long_running(connection, BUSY_AFTER_SECONDS),
+            running=running_jobs.long_running(connection, BUSY_AFTER_SECONDS),
             waits=waits(connection, BLOCKED_AFTER_SECONDS),
             stalled=[
                 group
@@ -107,7 +110,7 @@ def _without_secrets(connection: Connection, facts: JobFacts) -> JobFacts:
     """Mask the jobs' secrets in group keys, and in database errors, which may quote the row."""
     ids = [*(job.id for job in facts.refused[:1]), *(group.waiting_id for group in facts.stalled[: SHOWN_NAMES + 1])]
     ids += [facts.unknown.id] if facts.unknown else []
-    calls = [call_of(SimpleNamespace(**row._asdict())) for row in health.stored_calls(connection, ids)]
+    calls = [call_of(SimpleNamespace(**row._asdict())) for row in stored_calls(connection, ids)]
 
     def scrub(text: str) -> str:
         for call in calls:
@@ -132,7 +135,7 @@ def _count_due(
         for queue_range in ranges
         if queue_range.queue_name in {*names} - {*known}
     }
-    counts = health.count_due(connection, list(others.values()))
+    counts = waiting_jobs.count_due(connection, list(others.values()))
     for queue_range, ready, _waiting in blocked_ranges:
         if queue_range.queue_name in counts:
             counts[queue_range.queue_name] += ready

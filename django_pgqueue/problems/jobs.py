@@ -11,7 +11,8 @@ from django_pgqueue.core.names import owner_prefix
 from django_pgqueue.core.text import manage_command
 from django_pgqueue.db.controls.paused_queues import QueuePause
 from django_pgqueue.db.effects import Unanswered
-from django_pgqueue.db.monitoring.health import FailingSchedule, RefusedJob, ReportedWorker
+from django_pgqueue.db.monitoring.heartbeats import RefusedJob, ReportedWorker
+from django_pgqueue.db.monitoring.schedules import FailingSchedule
 from django_pgqueue.db.scan import QueueRange
 from django_pgqueue.models.calls import Call
 from django_pgqueue.models.effects import Effect, mask_effects

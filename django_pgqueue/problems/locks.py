@@ -6,8 +6,9 @@ from django.utils.translation import gettext, ngettext
 
 from django_pgqueue.core.formatting import format_duration
 from django_pgqueue.core.names import owner_prefix, task_session
-from django_pgqueue.db.monitoring.health import LongRunning, ReportedWorker
+from django_pgqueue.db.monitoring.heartbeats import ReportedWorker
 from django_pgqueue.db.monitoring.locks import Session, Wait
+from django_pgqueue.db.monitoring.running_jobs import LongRunning
 
 from .problem import Problem, Severity, jobs_page, quoted
 

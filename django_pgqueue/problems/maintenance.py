@@ -12,7 +12,7 @@ from django.utils.translation import gettext
 from django_pgqueue.core.formatting import format_duration
 from django_pgqueue.db import expiry, leases, pruning
 from django_pgqueue.db.base import Connection
-from django_pgqueue.db.monitoring.health import ReportedWorker
+from django_pgqueue.db.monitoring.heartbeats import ReportedWorker
 
 from .problem import Problem, Severity, jobs_page, names, quoted
 from .scope import Scope, interval_of

@@ -7,7 +7,7 @@ from typing import NamedTuple
 from django.utils.translation import gettext, ngettext
 
 from django_pgqueue.core.formatting import capped, format_count, format_duration
-from django_pgqueue.db.monitoring.health import COUNT_LIMIT
+from django_pgqueue.db.monitoring.statistics import COUNT_LIMIT
 
 SHOWN_NAMES = 5
 

@@ -10,8 +10,8 @@ from collections.abc import Iterator, Sequence
 from django.utils.translation import gettext, ngettext
 
 from django_pgqueue.db.base import Connection
-from django_pgqueue.db.monitoring import health
-from django_pgqueue.db.monitoring.health import ReportedWorker
+from django_pgqueue.db.monitoring import waiting_jobs
+from django_pgqueue.db.monitoring.heartbeats import ReportedWorker
 from django_pgqueue.db.scan import scan_queues
 
 from .problem import Problem, Severity, names
@@ -30,7 +30,7 @@ def outdated_workers(
         yield _problem(outdated, gettext("Jobs run there without the MIDDLEWARE in your settings."))
         return
     ranges = [each for each in scan_queues(connection) if any(serves(worker, each.queue_name) for worker in outdated)]
-    for job in health.jobs_with_new_features(connection, scope.backend, ranges, live):
+    for job in waiting_jobs.jobs_with_new_features(connection, scope.backend, ranges, live):
         if affected := [worker for worker in outdated if serves(worker, job.queue_name)]:
             yield _problem(affected, _consequence(job.column) % {"job": job.id})
             return

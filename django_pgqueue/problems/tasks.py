@@ -20,7 +20,10 @@ from django_pgqueue.core.states import AttemptOutcome
 from django_pgqueue.core.task_options import effective_timeout
 from django_pgqueue.core.text import manage_command
 from django_pgqueue.db.controls.paused_tasks import PausedTask
-from django_pgqueue.db.monitoring.health import COUNT_LIMIT, FailingTask, JobOfUnknownTask, LongJob
+from django_pgqueue.db.monitoring.failures import FailingTask
+from django_pgqueue.db.monitoring.running_jobs import LongJob
+from django_pgqueue.db.monitoring.statistics import COUNT_LIMIT
+from django_pgqueue.db.monitoring.waiting_jobs import JobOfUnknownTask
 from django_pgqueue.models.task_paths import exact_name
 
 from .problem import Link, Problem, Severity, jobs_page, names, quoted

@@ -6,7 +6,7 @@ from django.utils.translation import gettext, ngettext
 
 from django_pgqueue.core.formatting import format_duration
 from django_pgqueue.core.text import manage_command
-from django_pgqueue.db.monitoring.health import ReportedWorker
+from django_pgqueue.db.monitoring.heartbeats import ReportedWorker
 from django_pgqueue.db.scan import QueueRange
 
 from .problem import Link, Problem, Severity, describe_backlog, names, quoted

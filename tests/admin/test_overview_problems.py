@@ -12,7 +12,7 @@ from django.utils import timezone
 from django_pgqueue.admin import JobAdmin
 from django_pgqueue.admin.overview import problems as overview_problems
 from django_pgqueue.db.controls import paused_queues, paused_tasks
-from django_pgqueue.db.monitoring import backlog, health
+from django_pgqueue.db.monitoring import backlog
 from django_pgqueue.models import Job, Worker
 from django_pgqueue.overrides import override_limit
 from tests.support import incident
@@ -73,7 +73,7 @@ def test_the_problems_come_before_the_chart(viewer):
 
 
 def test_a_count_that_may_be_too_low_is_marked(viewer, monkeypatch):
-    monkeypatch.setattr(health, "SCANNED_ATTEMPTS", 2)
+    monkeypatch.setattr("django_pgqueue.db.monitoring.failures.SCANNED_ATTEMPTS", 2)
     for _ in range(3):
         fail("shop.export")
 

@@ -22,7 +22,7 @@ from django_pgqueue.db.controls import actions, edits, paused_tasks, reschedulin
 from django_pgqueue.db.job_columns import OPTIONAL
 from django_pgqueue.db.limits import admission, blocked_jobs, overrides, repair
 from django_pgqueue.db.limits import state as lane_state
-from django_pgqueue.db.monitoring import backlog, health
+from django_pgqueue.db.monitoring import backlog, waiting_jobs
 from tests.support.helpers import new_job, sql, worker_session
 from tests.support.plans import EXPLAIN, Plan, copy_tables, fill
 
@@ -251,14 +251,14 @@ def test_the_search_for_jobs_from_the_future_reads_only_waiting_jobs(table):
     names, priorities = zip(*ALL_RANGES, strict=True)
     parameters = {"queue_names": list(names), "priorities": list(priorities), "tolerance": 300.0}
     indexes = [PENDING, "pgqueue_job_line", "pgqueue_job_off_line"]
-    check(table, health.FUTURE_JOBS_SQL, parameters, job=indexes, buffers=1_100 * len(names), join=True)
+    check(table, waiting_jobs.FUTURE_JOBS_SQL, parameters, job=indexes, buffers=1_100 * len(names), join=True)
 
 
 def test_unknown_task_search_reads_a_window_of_each_range(table):
     """Jobs that are already due, or due much later, are not read."""
     names, priorities = zip(*ALL_RANGES, strict=True)
     parameters = {"queue_names": list(names), "priorities": list(priorities), "older_than": 300.0}
-    check(table, health.UNKNOWN_TASK_SQL, parameters, job=[PENDING], buffers=40, join=True)
+    check(table, waiting_jobs.UNKNOWN_TASK_SQL, parameters, job=[PENDING], buffers=40, join=True)
 
 
 CURSORS = [(float("-inf"), 0), (0.0, 1), (1e9, 2)] * 2

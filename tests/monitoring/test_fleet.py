@@ -7,7 +7,7 @@ from django.db import connection
 from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
 
-from django_pgqueue.db.monitoring import health
+from django_pgqueue.db.monitoring import waiting_jobs
 from django_pgqueue.models import Job, Worker
 from django_pgqueue.monitoring import doctor
 from django_pgqueue.problems import find_problems
@@ -97,7 +97,7 @@ def test_jobs_that_an_old_worker_cannot_get_are_no_problem():
 
 
 def test_a_waiting_job_is_found_behind_newer_ones(monkeypatch):
-    monkeypatch.setattr(health, "COUNT_LIMIT", 3)
+    monkeypatch.setattr(waiting_jobs, "COUNT_LIMIT", 3)
     register_old_worker()
     make_job(timeout=1)
     make_jobs(5, "done")

@@ -4,7 +4,7 @@ import pytest
 from django.db import connection
 
 from django_pgqueue.db.controls import paused_queues, paused_tasks
-from django_pgqueue.db.monitoring import health
+from django_pgqueue.db.monitoring import waiting_jobs
 from django_pgqueue.models import ScheduleProgress, TaskPause, Worker
 from tests.support.admin_pages import make_attempt, make_job
 from tests.support.helpers import backend
@@ -136,7 +136,7 @@ def test_a_schedule_may_wait_for_the_worker_that_starts_least_often():
 
 
 def test_only_the_old_worker_that_serves_a_job_with_a_new_feature_is_named(monkeypatch):
-    monkeypatch.setattr(health, "COUNT_LIMIT", 1)
+    monkeypatch.setattr(waiting_jobs, "COUNT_LIMIT", 1)
     register_old_worker("mailer", named=["email"])
     register_old_worker("other", named=["default"])
     insert(queue_name="email", timeout=5)

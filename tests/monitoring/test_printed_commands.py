@@ -14,7 +14,7 @@ from django_pgqueue import registry
 from django_pgqueue.compat import task_backends
 from django_pgqueue.db.controls import paused_queues, paused_tasks
 from django_pgqueue.db.limits.blocked_jobs import StalledGroup
-from django_pgqueue.db.monitoring import health
+from django_pgqueue.db.monitoring.waiting_jobs import JobOfUnknownTask
 from django_pgqueue.models import Job, ScheduleProgress, task_paths
 from django_pgqueue.monitoring import doctor
 from django_pgqueue.overrides import override_limit
@@ -66,7 +66,7 @@ def unknown_task():
     make_job(task_path="celery:old.task")
     for path in ("old.task", ODD_NAME):
         job = make_job(task_path=path, last_error="UnknownTask: gone", available_at=from_now(60))
-        yield tasks.unknown_task(health.JobOfUnknownTask(job.pk, "default", path, "gone"), "default"), {job.pk}
+        yield tasks.unknown_task(JobOfUnknownTask(job.pk, "default", path, "gone"), "default"), {job.pk}
 
 
 def _future_schedule():

@@ -11,7 +11,7 @@ from django_pgqueue import registry
 from django_pgqueue.db import declarations
 from django_pgqueue.db import schedules as schedule_statements
 from django_pgqueue.db.client.connection import WatchedConnection
-from django_pgqueue.db.monitoring import health
+from django_pgqueue.db.monitoring.schedules import failing_schedules
 from django_pgqueue.models import Declaration, Job, Schedule, ScheduleProgress
 from django_pgqueue.worker.child.startup import schedule_sync
 from django_pgqueue.worker.maintenance.scheduler import LOCKED_PAUSE_SECONDS, changes_to, tick_of
@@ -760,7 +760,7 @@ def test_the_rows_read_for_a_due_schedule_do_not_grow_with_their_number(worker):
 
     before = rows_read()
     serving.work()
-    assert health.failing_schedules(serving.session.connection, 60) == []
+    assert failing_schedules(serving.session.connection, 60) == []
     assert rows_read() - before < 20 * count
 
     ScheduleProgress.objects.update(next_at=make_tick("0"))

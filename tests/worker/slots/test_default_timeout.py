@@ -6,7 +6,7 @@ import pytest
 
 from django_pgqueue.core import clock
 from django_pgqueue.core.conf import Options, problems
-from django_pgqueue.db.monitoring.health import LongJob
+from django_pgqueue.db.monitoring.running_jobs import LongJob
 from django_pgqueue.models import Job
 from django_pgqueue.problems.tasks import long_jobs
 from tests.support.app import buggy_tasks, tasks
