@@ -29,8 +29,8 @@ class QueueStats(NamedTuple):
     """
     Statistics of one queue.
 
-    *due*, *blocked*, *running* and *dead_letters* are current job counts, and are `AtLeast` if counting stopped at its
-    limit. *due* jobs are pending and their time has come, even if the queue is paused; the oldest has waited for
+    *due*, *blocked*, *running* and *dead_letters* are current job counts, and are `AtLeast` if they may be too
+    low. *due* jobs are pending and their time has come, even if the queue is paused; the oldest has waited for
     *oldest_seconds*. *blocked* jobs are due but held back by an order key or a limit; those *waiting_for_dependencies*
     are counted separately. *slots* is the total of all live workers that serve the queue and aren't drained.
     *done*, *retried*, *failed*, *waited* and *ran* describe the attempts that finished in the period, in which
@@ -240,34 +240,53 @@ def empty_queue(connection: Connection, name: str) -> QueueStats:
 
 
 def _queues(connection: Connection, finished: dict[str, Counts], queue_names: Iterable[str]) -> list[QueueStats]:
-    now = {queue.queue_name: queue for queue in statistics.queues_now(connection)}
-    served = statistics.served(connection, [*queue_names, *now, *finished])
+    now = _CurrentCounts(connection)
+    served = statistics.served(connection, [*queue_names, *now.queues, *finished])
     return [
         QueueStats._make(
             (
                 name,
-                *_current_values(now.get(name)),
+                now.count(name, "due"),
+                queue.oldest_seconds,
+                now.count(name, "running"),
+                now.count(name, "dead_letters"),
+                None if queue.last_dead_letter_at is None else to_datetime(queue.last_dead_letter_at),
                 *service,
                 *attempts,
-                capped(now[name].blocked, COUNT_LIMIT) if name in now else 0,
-                capped(now[name].waiting_for_dependencies, COUNT_LIMIT) if name in now else 0,
+                now.count(name, "blocked"),
+                now.count(name, "waiting_for_dependencies"),
                 expired,
                 cancelled,
             )
         )
         for name, service in served.items()
+        for queue in [now.of(name)]
         for *attempts, expired, cancelled in [_values(finished.get(name) or Counts())]
     ]
 
 
-def _current_values(queue: QueueNow | None) -> tuple[Any, ...]:
-    if queue is None:
-        return 0, None, 0, 0, None
-    due, running, dead_letters = (
-        capped(count, COUNT_LIMIT) for count in (queue.due, queue.running, queue.dead_letters)
-    )
-    last_at = queue.last_dead_letter_at
-    return due, queue.oldest_seconds, running, dead_letters, None if last_at is None else to_datetime(last_at)
+class _CurrentCounts:
+    """The state of the *queues* that have jobs. If they have used up a shared limit, any queue may have more."""
+
+    def __init__(self, connection: Connection) -> None:
+        self.queues = {queue.queue_name: queue for queue in statistics.queues_now(connection)}
+        limits = dict.fromkeys(("running", "blocked", "waiting_for_dependencies", "dead_letters"), COUNT_LIMIT)
+        if self._total("dead_letters") >= COUNT_LIMIT:
+            limits["dead_letters"] = statistics.SEARCHED_DEAD_LETTERS
+            for name, count, last_at in statistics.dead_letters_by_queue(connection):
+                self.queues[name] = self.of(name)._replace(dead_letters=count, last_dead_letter_at=last_at)
+        self._lower_bounds = {field for field, limit in limits.items() if self._total(field) >= limit}
+
+    def of(self, queue_name: str) -> QueueNow:
+        return self.queues.get(queue_name) or QueueNow(queue_name)
+
+    def count(self, queue_name: str, field: str) -> int:
+        """Return a count up to COUNT_LIMIT. It is an `AtLeast` if it may be too low, even if it is zero."""
+        count = min(getattr(self.of(queue_name), field), COUNT_LIMIT)
+        return AtLeast(count) if field in self._lower_bounds else capped(count, COUNT_LIMIT)
+
+    def _total(self, field: str) -> int:
+        return sum(getattr(queue, field) for queue in self.queues.values())
 
 
 def _values(counts: Counts) -> tuple[Any, ...]:

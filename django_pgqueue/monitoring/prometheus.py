@@ -13,6 +13,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 
 from django_pgqueue.core.backends import valid_backends_in
 from django_pgqueue.core.counters import BUCKET_BOUNDS, MAX_TASKS, Counts, Histogram
+from django_pgqueue.core.formatting import AtLeast
 from django_pgqueue.db.controls import paused_tasks
 from django_pgqueue.db.limits import overrides
 from django_pgqueue.db.monitoring import heartbeats, statistics
@@ -47,7 +48,7 @@ GAUGES = {
     "pgqueue_paused": ("1 if an operator has paused the queue, otherwise 0.", lambda queue: int(queue.is_paused)),
     "pgqueue_outage": ("1 if the queue is paused by an outage, otherwise 0.", lambda queue: int(queue.has_outage)),
     "pgqueue_dead_letters": (
-        "Failed jobs that have not been requeued or discarded, among the newest 10000.",
+        "Failed jobs that have not been requeued or discarded, capped at 10000.",
         lambda q: q.dead_letters,
     ),
 }
@@ -114,11 +115,17 @@ def _urgency(queue: QueueStats) -> tuple[bool, bool, float]:
 
 
 def _gauges(queues: Iterable[QueueStats]) -> Iterator[Metric]:
+    lower_bounds = GaugeMetricFamily(
+        "pgqueue_lower_bound", "1 for each count of a queue that may be too low.", labels=["queue", "metric"]
+    )
     for name, (help_text, read) in GAUGES.items():
         gauge = GaugeMetricFamily(name, help_text, labels=["queue"])
         for queue in queues:
             gauge.add_metric([queue.queue_name], read(queue))
+            if isinstance(read(queue), AtLeast):
+                lower_bounds.add_metric([queue.queue_name, name], 1)
         yield gauge
+    yield lower_bounds
     last = GaugeMetricFamily(
         "pgqueue_last_dead_letter_timestamp_seconds",
         "Time at which the newest dead letter failed.",

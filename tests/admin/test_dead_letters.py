@@ -10,6 +10,7 @@ from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
 
 from django_pgqueue.admin.job_pages import dead_letters
+from django_pgqueue.db.monitoring import statistics
 from django_pgqueue.models import Job, querysets
 from django_pgqueue.models.calls import calls_by_id
 from tests.support.admin_pages import (
@@ -130,17 +131,70 @@ def test_action_form_is_rendered_only_with_permission(operator, viewer):
     assert 'name="action"' not in not_allowed
 
 
-def test_page_covers_only_newest_dead_letters(admin, monkeypatch):
-    make_dead_letters(3, fingerprint="old")
-    make_dead_letters(2, fingerprint="new", start=NOON + timedelta(days=1))
-    all_of_them = text_of(admin.get(PAGE))
-    monkeypatch.setattr(dead_letters, "SCANNED_JOBS", 2)
+def make_flood(count, fingerprint="noisy"):
+    """Make dead letters of one task, which are newer than the others."""
+    return make_dead_letters(count, task_path="shop.newsletter", fingerprint=fingerprint, start=NOON + timedelta(1))
+
+
+def jobs_by_task(page):
+    return [(row[0], row[2]) for row in rows_of(page, "pgqueue-groups")[1:]]
+
+
+@pytest.mark.parametrize(
+    ("flood", "searched", "expected"),
+    [
+        (1, 20, [("charge", "2 jobs"), ("newsletter", "1 job")]),
+        (2, 20, [("newsletter", "2 jobs"), ("charge", "2 jobs")]),
+        (6, 20, [("newsletter", "6 jobs"), ("charge", "2 jobs")]),
+        (7, 20, [("newsletter", "6+ jobs"), ("charge", "2 jobs")]),
+        (7, 8, [("newsletter", "6+ jobs"), ("charge", "1+ jobs")]),
+        (7, 7, [("newsletter", "7+ jobs")]),
+    ],
+)
+def test_a_flood_hides_no_other_task_and_low_counts_are_marked(admin, monkeypatch, flood, searched, expected):
+    monkeypatch.setattr(dead_letters, "SCANNED_JOBS", 4)
+    monkeypatch.setattr(statistics, "SEARCHED_DEAD_LETTERS", searched)
+    make_dead_letters(2, task_path="shop.charge")
+    make_flood(flood)
 
     page = text_of(admin.get(PAGE))
 
-    assert "There are 5 dead letters." in all_of_them
-    assert "Only the newest 2 dead letters are included." in page
-    assert [row[2] for row in rows_of(page, "pgqueue-groups")] == ["Jobs", "2 jobs"]
+    assert jobs_by_task(page) == expected
+    assert page.count("or earlier") == sum("+" in jobs for _, jobs in expected)
+    summary = "There are 3 dead letters." if flood == 1 else f"covers the newest {min(flood + 2, searched)} dead"
+    assert summary in page
+
+
+def test_the_sample_of_a_task_has_its_newest_jobs(monkeypatch):
+    monkeypatch.setattr(dead_letters, "SCANNED_JOBS", 2)
+    letters = make_dead_letters(5, task_path="shop.charge")
+    make_flood(2)
+
+    [cause] = [cause for cause in causes() if cause.task_path == "shop.charge"]
+
+    assert (cause.example_id, cause.first_at) == (letters[4].pk, letters[3].finished_at)
+
+
+def test_every_task_has_a_cause_if_there_are_more_tasks_than_lookups(monkeypatch):
+    monkeypatch.setattr(dead_letters, "SCANNED_JOBS", 2)
+    for name in "abc":
+        make_dead_letters(1, task_path=name)
+    make_flood(2)
+
+    assert {cause.task_path for cause in causes()} == {"a", "b", "c", "shop.newsletter"}
+
+
+def test_the_many_causes_of_a_flood_leave_room_for_other_tasks(admin, monkeypatch):
+    monkeypatch.setattr(dead_letters, "SCANNED_JOBS", 9)
+    monkeypatch.setattr(dead_letters, "SHOWN_GROUPS", 3)
+    make_dead_letters(1, task_path="shop.charge")
+    for count in (2, 3, 4):
+        make_flood(count, fingerprint=str(count))
+
+    page = text_of(admin.get(PAGE))
+
+    assert jobs_by_task(page) == [("newsletter", "4 jobs"), ("newsletter", "3 jobs"), ("charge", "1 job")]
+    assert "Less frequent causes are not shown." in page
 
 
 def test_page_shows_only_largest_groups(admin, monkeypatch):

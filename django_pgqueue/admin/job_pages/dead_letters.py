@@ -1,11 +1,14 @@
 """
 Group dead letters by cause: the task, and the fingerprint of the last attempt's error.
 
-Each group links to the job list filtered to that group, where it can be requeued or discarded in bulk. Both pages
-consider only the newest SCANNED_JOBS dead letters.
+Each group links to the job list filtered to that group, where it can be requeued or discarded in bulk.
+
+Finding a job's cause takes a lookup, so only the newest SCANNED_JOBS are all grouped. The older ones, up to
+SEARCHED_DEAD_LETTERS, are sampled: their tasks share SCANNED_JOBS lookups equally, so that one can't hide another.
 """
 
 from datetime import datetime
+from operator import attrgetter
 from typing import NamedTuple
 from urllib.parse import urlencode
 
@@ -17,9 +20,12 @@ from django.utils.text import Truncator
 from django_pgqueue import registry
 from django_pgqueue.admin.rendering.display import breakable, relative_time
 from django_pgqueue.admin.visible_jobs import CallReader
+from django_pgqueue.core.formatting import AtLeast, format_count
 from django_pgqueue.core.states import Status
 from django_pgqueue.db.base import Connection, fetch
+from django_pgqueue.db.monitoring import statistics
 from django_pgqueue.models.search import UNKNOWN_FINGERPRINT, with_last_error
+from django_pgqueue.models.statuses import index_scans
 from django_pgqueue.models.task_paths import exact_name
 
 SCANNED_JOBS = 10_000
@@ -27,7 +33,8 @@ RECENT_JOBS = 1_000  # dead letters sampled for the choices of the error filter
 SHOWN_GROUPS = 100
 SHOWN_MESSAGE_CHARS = 200
 
-# The lateral joins find each job's last attempt by index. The message is read for only one job per group.
+# The lateral joins find each job's last attempt by index. The message is read for only one job per group. Arrays yield
+# the sample without sorting the older jobs.
 GROUPS_SQL = """
 WITH newest AS MATERIALIZED (
     SELECT id, task_path, finished_at
@@ -35,13 +42,29 @@ WITH newest AS MATERIALIZED (
      WHERE status = 'failed'
      ORDER BY finished_at DESC, id DESC
      LIMIT %(scanned)s
+), older AS MATERIALIZED (
+    SELECT task_path COLLATE "C", count(*) AS jobs, array_agg(id) AS ids, array_agg(finished_at) AS times,
+           GREATEST(%(scanned)s / count(*) OVER (), 1)::int AS share
+      FROM (
+        SELECT id, task_path, finished_at
+          FROM django_pgqueue_job
+         WHERE status = 'failed'
+         ORDER BY finished_at DESC, id DESC
+        OFFSET %(scanned)s
+         LIMIT %(older)s
+      ) AS job
+     GROUP BY 1
 ), ended AS (
-    SELECT newest.id, newest.task_path, newest.finished_at, COALESCE(last.fingerprint, %(unknown)s) AS fingerprint
-      FROM newest
+    SELECT job.id, job.task_path, job.finished_at, COALESCE(last.fingerprint, %(unknown)s) AS fingerprint
+      FROM (
+        TABLE newest
+        UNION ALL
+        SELECT unnest(ids[:share]), task_path COLLATE "default", unnest(times[:share]) FROM older
+      ) AS job
       LEFT JOIN LATERAL (
           SELECT fingerprint
             FROM django_pgqueue_jobattempt
-           WHERE job_id = newest.id
+           WHERE job_id = job.id
            ORDER BY claim_version DESC
            LIMIT 1
       ) AS last ON TRUE
@@ -51,10 +74,11 @@ WITH newest AS MATERIALIZED (
            count(*) AS jobs,
            max(finished_at) AS last_at,
            min(finished_at) AS first_at,
-           (array_agg(id ORDER BY finished_at DESC, id DESC))[1] AS example_id
+           (array_agg(id ORDER BY finished_at DESC, id DESC))[1] AS example_id,
+           %(older)s > 0 AND row_number() OVER (PARTITION BY task_path ORDER BY count(*) DESC) = 1 AS is_preferred
       FROM ended
      GROUP BY task_path, fingerprint
-     ORDER BY count(*) DESC, max(finished_at) DESC, task_path, fingerprint
+     ORDER BY is_preferred DESC, count(*) DESC, max(finished_at) DESC, task_path, fingerprint
      LIMIT %(groups)s
 )
 SELECT task_path,
@@ -65,7 +89,8 @@ SELECT task_path,
        last_at,
        first_at,
        example_id,
-       (SELECT count(*) FROM newest) AS scanned
+       task_path IN (SELECT task_path FROM older WHERE jobs > share) AS is_sampled,
+       (SELECT count(*) FROM newest) + (SELECT COALESCE(sum(jobs), 0)::int FROM older) AS searched
   FROM grouped
   LEFT JOIN LATERAL (
       SELECT error_class, message
@@ -74,7 +99,7 @@ SELECT task_path,
        ORDER BY claim_version DESC
        LIMIT 1
   ) AS example ON TRUE
- ORDER BY jobs DESC, last_at DESC, task_path, fingerprint
+ ORDER BY is_preferred DESC, jobs DESC, last_at DESC, task_path, fingerprint
 """
 
 # The newest dead letter outside the scanned window.
@@ -108,7 +133,11 @@ SELECT last.error_class
 
 
 class Cause(NamedTuple):
-    """The dead letters with one cause. The newest, *example_id*, failed at *last_at*, the oldest at *first_at*."""
+    """
+    The dead letters with one cause. The newest, *example_id*, failed at *last_at*, the oldest at *first_at*.
+
+    If there may be older ones, *jobs* is an `AtLeast`.
+    """
 
     task_path: str
     fingerprint: str
@@ -118,6 +147,11 @@ class Cause(NamedTuple):
     last_at: datetime
     first_at: datetime
     example_id: int
+
+    @property
+    def lower_bound(self) -> str:
+        """The number of jobs with its plus sign, or "" if it is exact."""
+        return format_count(self.jobs) if isinstance(self.jobs, AtLeast) else ""
 
     @property
     def task_name(self) -> SafeString:
@@ -147,10 +181,28 @@ class Cause(NamedTuple):
 
 
 def groups(connection: BaseDatabaseWrapper, read_calls: CallReader) -> tuple[list[Cause], int]:
-    """Return up to SHOWN_GROUPS + 1 groups, largest first, and the number of dead letters scanned."""
-    parameters = {"scanned": SCANNED_JOBS, "groups": SHOWN_GROUPS + 1, "unknown": UNKNOWN_FINGERPRINT}
-    rows = fetch(connection, GROUPS_SQL, parameters)
-    return _with_permitted_messages([Cause(*row[:-1]) for row in rows], read_calls), rows[0][-1] if rows else 0
+    """
+    Return up to SHOWN_GROUPS, largest first, and the number of dead letters searched.
+
+    One more group follows if any are left out.
+    """
+    found, searched = _read(connection, older=0)
+    if searched == SCANNED_JOBS:
+        with index_scans(connection.alias):
+            found, searched = _read(connection, older=statistics.SEARCHED_DEAD_LETTERS - SCANNED_JOBS)
+        found[:SHOWN_GROUPS] = sorted(found[:SHOWN_GROUPS], key=attrgetter("jobs", "last_at"), reverse=True)
+    return _with_permitted_messages(found, read_calls), searched
+
+
+def _read(connection: Connection, older: int) -> tuple[list[Cause], int]:
+    """Group the newest dead letters and a sample of that many *older* ones. Then each task gets a group first."""
+    parameters = {"scanned": SCANNED_JOBS, "older": older, "groups": SHOWN_GROUPS + 1, "unknown": UNKNOWN_FINGERPRINT}
+    found, searched = [], 0
+    for *columns, is_sampled, searched in fetch(connection, GROUPS_SQL, parameters):
+        cause = Cause(*columns)
+        may_have_more = is_sampled or searched == SCANNED_JOBS + older
+        found.append(cause._replace(jobs=AtLeast(cause.jobs)) if may_have_more else cause)
+    return found, searched
 
 
 def _with_permitted_messages(found: list[Cause], read_calls: CallReader) -> list[Cause]:

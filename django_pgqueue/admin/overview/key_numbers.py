@@ -7,9 +7,8 @@ from django.utils.formats import number_format
 from django.utils.html import format_html
 from django.utils.translation import gettext, ngettext
 
-from django_pgqueue.core.formatting import add_counts, capped, format_count, format_duration
+from django_pgqueue.core.formatting import add_counts, format_count, format_duration
 from django_pgqueue.core.states import Status
-from django_pgqueue.db.monitoring.statistics import COUNT_LIMIT
 from django_pgqueue.models.stats import Stats
 
 
@@ -29,10 +28,6 @@ def of(hour: Stats, slots: int, list_url: Callable[..., str]) -> list[Number]:
     def total(name: str) -> int:
         return add_counts([getattr(queue, name) for queue in hour.queues])
 
-    def shared_total(name: str) -> int:
-        """These are counted up to a limit that all queues share."""
-        return capped(total(name), COUNT_LIMIT)
-
     def number(label: str, count: int, note: str, style: str = "", **filters: str) -> Number:
         return Number(
             label, format_count(count), note, list_url(**filters) if count and filters else None, style if count else ""
@@ -43,7 +38,7 @@ def of(hour: Stats, slots: int, list_url: Callable[..., str]) -> list[Number]:
 
     oldest = max((queue.oldest_seconds for queue in hour.queues if queue.oldest_seconds is not None), default=None)
     latest = max((queue.last_dead_letter_at for queue in hour.queues if queue.last_dead_letter_at), default=None)
-    waiting = note(gettext("%(count)s waiting for dependencies"), shared_total("waiting_for_dependencies"))
+    waiting = note(gettext("%(count)s waiting for dependencies"), total("waiting_for_dependencies"))
     per_minute = total("done") / len(hour.times)
     rate = format_count(round(per_minute)) if per_minute >= 10 else number_format(f"{per_minute:.2g}")
     unsuccessful = [
@@ -60,7 +55,7 @@ def of(hour: Stats, slots: int, list_url: Callable[..., str]) -> list[Number]:
         ),
         number(
             gettext("Running"),
-            shared_total("running"),
+            total("running"),
             note(ngettext("%(count)s slot", "%(count)s slots", slots), slots),
             status=Status.RUNNING,
         ),
@@ -75,7 +70,7 @@ def of(hour: Stats, slots: int, list_url: Callable[..., str]) -> list[Number]:
         number(gettext("Failed, 1 h"), total("failed"), ", ".join(filter(None, unsuccessful)), "bad"),
         number(
             gettext("Dead letters"),
-            shared_total("dead_letters"),
+            total("dead_letters"),
             ""
             if latest is None
             else gettext("last: %(time)s ago") % {"time": format_duration(hour.at.timestamp() - latest.timestamp())},

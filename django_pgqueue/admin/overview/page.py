@@ -29,7 +29,7 @@ from django_pgqueue.admin.actions import JobActionsAdmin
 from django_pgqueue.admin.locked_tables import unless_locked
 from django_pgqueue.admin.readonly import ReadOnlyAdmin, missing_migrations_message, unsupported_database_message
 from django_pgqueue.admin.rendering import worker_load, worker_state
-from django_pgqueue.core.formatting import format_count, format_duration
+from django_pgqueue.core.formatting import AtLeast, format_count, format_duration
 from django_pgqueue.core.queue_lists import describe_queues
 from django_pgqueue.core.queues import Queues
 from django_pgqueue.core.states import Status
@@ -217,7 +217,8 @@ class Overview:
             )
 
     def _linked_count(self, count: int, queue: QueueStats, status: str) -> str:
-        url = self._job_list_url(status=status, queue=queue.queue_name) if count else None
+        may_have_jobs = count or isinstance(count, AtLeast)
+        url = self._job_list_url(status=status, queue=queue.queue_name) if may_have_jobs else None
         return format_html('<a href="{}">{}</a>', url, format_count(count)) if url else "0"
 
     # Key numbers and charts

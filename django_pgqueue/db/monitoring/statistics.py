@@ -22,6 +22,7 @@ from django_pgqueue.db.controls.paused_queues import BY_OUTAGE
 from django_pgqueue.db.workers import IS_ALIVE
 
 COUNT_LIMIT = 10_000  # row counts are capped at this value, also in the view
+SEARCHED_DEAD_LETTERS = 250_000  # if there are more than COUNT_LIMIT, so that one task doesn't hide the others
 
 # Also deletes old rows that the totals already include. Another worker may be doing the same concurrently.
 APPEND_SQL = """
@@ -172,16 +173,20 @@ def appended_since(connection: Connection, since: float, known: Iterable[str] = 
 
 
 class QueueNow(NamedTuple):
-    """The current state of a queue. Counts are capped at COUNT_LIMIT. *oldest_seconds* is the queue's latency."""
+    """
+    The current state of a queue. *oldest_seconds* is its latency.
+
+    *due* is capped at COUNT_LIMIT. For each other count, all queues share one limit, which is at least as high.
+    """
 
     queue_name: str
-    due: int
-    oldest_seconds: float | None
-    running: int
-    dead_letters: int
-    last_dead_letter_at: float | None
-    blocked: int
-    waiting_for_dependencies: int
+    due: int = 0
+    oldest_seconds: float | None = None
+    running: int = 0
+    dead_letters: int = 0
+    last_dead_letter_at: float | None = None
+    blocked: int = 0
+    waiting_for_dependencies: int = 0
 
 
 QUEUES_NOW_SQL = """
@@ -194,6 +199,25 @@ SELECT queue_name, due, oldest_seconds, running, dead_letters, date_part('epoch'
 def queues_now(connection: Connection) -> list[QueueNow]:
     """Return every queue that has waiting or running jobs, or dead letters."""
     return [QueueNow(*row) for row in fetch(connection, QUEUES_NOW_SQL, {})]
+
+
+# The index of dead letters includes the queue.
+DEAD_LETTERS_SQL = """
+SELECT queue_name COLLATE "C", count(*), date_part('epoch', max(finished_at))
+  FROM (
+    SELECT queue_name, finished_at
+      FROM django_pgqueue_job
+     WHERE status = 'failed'
+     ORDER BY finished_at DESC, id DESC
+     LIMIT %(limit)s
+  ) AS newest
+ GROUP BY 1
+"""
+
+
+def dead_letters_by_queue(connection: Connection) -> list[tuple[str, int, float]]:
+    """Count the newest SEARCHED_DEAD_LETTERS, as rows of (queue, count, time of the latest)."""
+    return fetch(connection, DEAD_LETTERS_SQL, {"limit": SEARCHED_DEAD_LETTERS})
 
 
 # A worker that names no queue serves all of them, unless it is drained. The first release doesn't report its queues.

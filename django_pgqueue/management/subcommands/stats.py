@@ -8,7 +8,7 @@ from typing import Any
 from django.core.management.base import CommandError
 
 from django_pgqueue.core.counters import Counts, Histogram
-from django_pgqueue.core.formatting import HOUR, format_count, format_duration, format_quantile, to_local_time
+from django_pgqueue.core.formatting import HOUR, AtLeast, format_count, format_duration, format_quantile, to_local_time
 from django_pgqueue.core.parsing import parse_duration
 from django_pgqueue.core.text import escape_line
 from django_pgqueue.db.monitoring.backlog import STATES, Backlog
@@ -23,6 +23,7 @@ CLEAR = "\x1b[H\x1b[J"  # move the cursor home and clear the screen
 
 COUNTS = ("done", "retried", "failed", "expired", "cancelled")
 NAME_COLUMNS = ("queue", "task")
+LOWER_BOUNDS = "There are too many jobs to count them all. A + marks a lower bound, and {} may be missing."
 
 
 def add_subcommands(subparsers: Any) -> None:
@@ -74,6 +75,8 @@ def _queues(command: Invocation, hours: int) -> tuple[Any, str]:
     """Return the JSON document and the text: a table of queues followed by a table of their tasks."""
     stats = command.backend.jobs.stats(hours)
     document = {name: [_as_object(row) for row in getattr(stats, name)] for name in ("queues", "tasks", "times")}
+    for queue in document["queues"]:
+        queue["lower_bounds"] = [name for name, value in queue.items() if isinstance(value, AtLeast)]
     attempt_columns = (*COUNTS, "waited", "ran")
     queue_columns = ("queue", "due", "oldest", "limited", "dependencies", "running", "slots", "dead", *attempt_columns)
     parts = [
@@ -85,6 +88,8 @@ def _queues(command: Invocation, hours: int) -> tuple[Any, str]:
     if stats.tasks:
         rows = ([task.task_path, task.queue_name, *_attempt_cells(task)] for task in stats.tasks)
         parts.append(table(("task", "queue", *attempt_columns), rows, NAME_COLUMNS))
+    if any(queue["lower_bounds"] for queue in document["queues"]):
+        parts.append(LOWER_BOUNDS.format("queues"))
     return {"at": stats.at, **document}, "\n\n".join(parts)
 
 
@@ -104,7 +109,7 @@ def _tasks(command: Invocation, hours: int) -> tuple[Any, str]:
         for path in sorted(backlog.postponed)
     ]
     if backlog.lower_bounds:
-        parts.append("There are too many jobs to count them all. A + marks a lower bound, and tasks may be missing.")
+        parts.append(LOWER_BOUNDS.format("tasks"))
     return [_task_object(task, backlog) for task in tasks], "\n\n".join(parts)
 
 

@@ -1,0 +1,132 @@
+"""A queue with very many jobs doesn't hide the dead letters of another, and a count that may be too low says so."""
+
+import json
+from io import StringIO
+
+import pytest
+from django.core.management import call_command
+from django.db import connection
+from django.test.utils import CaptureQueriesContext
+
+from django_pgqueue.db.monitoring import statistics
+from django_pgqueue.models import Job, stats
+from django_pgqueue.monitoring.prometheus import StatsCollector
+from tests.support.admin_pages import OVERVIEW, rows_of, text_of
+from tests.support.helpers import run_sql
+from tests.support.monitoring import fail
+
+LIMIT = 4
+
+pytestmark = pytest.mark.django_db
+
+
+@pytest.fixture(autouse=True)
+def _low_limits(db, monkeypatch):
+    """The view is restored when the test's transaction is rolled back."""
+    [(view,)] = run_sql("SELECT pg_get_viewdef('django_pgqueue_queues_now')")
+    run_sql(f"CREATE OR REPLACE VIEW django_pgqueue_queues_now AS {view.replace('10000', str(LIMIT))}")
+    monkeypatch.setattr(stats, "COUNT_LIMIT", LIMIT)
+    monkeypatch.setattr(statistics, "SEARCHED_DEAD_LETTERS", 10)
+
+
+def counts(field):
+    return {queue.queue_name: str(getattr(queue, field)) for queue in Job.objects.stats().queues}
+
+
+def fail_payments_and_then(newsletters):
+    fail(2, minutes_ago=600, queue_name="payments")
+    fail(newsletters, queue_name="email")
+
+
+def samples(name):
+    found = (sample for family in StatsCollector().collect() for sample in family.samples if sample.name == name)
+    return {tuple(sample.labels.values()): sample.value for sample in found}
+
+
+def printed(*flags):
+    call_command("pgqueue", "stats", *flags, stdout=(output := StringIO()))
+    return output.getvalue()
+
+
+@pytest.mark.parametrize(
+    ("newsletters", "expected"),
+    [
+        (1, {"email": "1", "payments": "2", "default": "0", "slow": "0"}),
+        (3, {"email": "3", "payments": "2", "default": "0", "slow": "0"}),
+        (7, {"email": "4+", "payments": "2", "default": "0", "slow": "0"}),
+        (9, {"email": "4+", "payments": "1+", "default": "0+", "slow": "0+"}),
+        (10, {"email": "4+", "default": "0+", "slow": "0+"}),
+    ],
+)
+def test_the_dead_letters_of_each_queue_are_counted_separately(newsletters, expected):
+    fail_payments_and_then(newsletters)
+
+    assert counts("dead_letters") == expected
+    assert set(counts("running").values()) == {"0"}
+
+
+def test_a_queue_behind_a_flood_has_the_time_of_its_latest_dead_letter():
+    fail(minutes_ago=900, queue_name="payments")
+    fail_payments_and_then(5)
+
+    [queue] = [queue for queue in Job.objects.stats().queues if queue.queue_name == "payments"]
+
+    latest = Job.objects.filter(queue_name="payments").latest("finished_at").finished_at
+    assert queue.last_dead_letter_at.timestamp() == pytest.approx(latest.timestamp(), abs=0.001)
+
+
+def test_only_a_flood_costs_another_statement():
+    def statements():
+        with CaptureQueriesContext(connection) as captured:
+            Job.objects.stats()
+        return len(captured)
+
+    without_jobs = statements()
+    fail(LIMIT - 1)
+    below_the_limit = statements()
+    fail()
+
+    assert (below_the_limit, statements()) == (without_jobs, without_jobs + 1)
+
+
+@pytest.mark.parametrize(
+    ("field", "is_shared"), [("running", True), ("blocked", True), ("waiting_for_dependencies", True), ("due", False)]
+)
+@pytest.mark.parametrize("total", [LIMIT - 1, LIMIT])
+def test_every_queue_is_marked_when_a_shared_limit_is_reached(monkeypatch, field, is_shared, total):
+    found = [statistics.QueueNow("email", **{field: total - 1}), statistics.QueueNow("slow", **{field: 1})]
+    monkeypatch.setattr(statistics, "queues_now", lambda connection: found)
+
+    mark = "+" if is_shared and total == LIMIT else ""
+    assert counts(field) == {"email": f"{total - 1}{mark}", "slow": f"1{mark}", "default": f"0{mark}"}
+
+
+def test_the_metrics_count_each_queue_and_name_the_lower_bounds():
+    fail_payments_and_then(5)
+    counted, marked = samples("pgqueue_dead_letters"), samples("pgqueue_lower_bound")
+    fail(5, queue_name="email")
+
+    assert (counted["payments",], counted["email",]) == (2, LIMIT)
+    assert marked == {("email", "pgqueue_dead_letters"): 1}
+    assert samples("pgqueue_lower_bound")["default", "pgqueue_dead_letters"] == 1
+
+
+def test_the_command_marks_lower_bounds_in_text_and_json():
+    before = printed()
+    fail(10, queue_name="email")
+
+    assert "+" not in before
+    assert " 0+ " in printed() and "A + marks a lower bound, and queues may be missing." in printed()
+    assert [queue["lower_bounds"] for queue in json.loads(printed("--json"))["queues"]] == [["dead_letters"]] * 3
+
+
+@pytest.mark.parametrize(("newsletters", "total", "default"), [(3, "5", "0"), (7, "6+", "0"), (10, "4+", "0+")])
+def test_the_overview_marks_lower_bounds(admin_client, settings, newsletters, total, default):
+    settings.LANGUAGE_CODE = "en"
+    fail_payments_and_then(newsletters)
+
+    page = text_of(admin_client.get(OVERVIEW))
+
+    assert {row[0]: row[8] for row in rows_of(page, "pgqueue-cards pgqueue-queues")}["default"] == default
+    assert f'?status=failed">{total}</a></dd>' in page
+    assert ("?status=failed&amp;queue=default" in page) == (default == "0+")
