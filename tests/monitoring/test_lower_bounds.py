@@ -130,3 +130,11 @@ def test_the_overview_marks_lower_bounds(admin_client, settings, newsletters, to
     assert {row[0]: row[8] for row in rows_of(page, "pgqueue-cards pgqueue-queues")}["default"] == default
     assert f'?status=failed">{total}</a></dd>' in page
     assert ("?status=failed&amp;queue=default" in page) == (default == "0+")
+
+
+@pytest.mark.parametrize("flags", [(), ("--by-task",)])
+@pytest.mark.parametrize("failed", [0, 1])
+def test_the_command_says_that_successes_are_counted_later_than_failures(flags, failed):
+    fail(failed)
+
+    assert "other attempts can take a minute to appear" in printed(*flags)
