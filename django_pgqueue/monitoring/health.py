@@ -26,7 +26,7 @@ from typing import NamedTuple
 import psycopg
 from django.utils import translation
 
-from django_pgqueue.core.formatting import capped, format_count, format_duration
+from django_pgqueue.core.formatting import AtLeast, format_count, format_duration
 from django_pgqueue.core.names import session_name
 from django_pgqueue.core.text import one_line
 from django_pgqueue.db.base import Connection, is_lock_conflict
@@ -141,6 +141,8 @@ def _read(scope: Scope) -> _Facts:
                 jobs = JobFacts.read(connection, scope, workers, active_pauses, counted={})
                 by_queue = waiting_jobs.count_dependents(connection)
                 dependents = sum(count for name, count in by_queue.items() if scope.includes_queue(name))
+                if sum(by_queue.values()) >= COUNT_LIMIT:  # which all queues share
+                    dependents = AtLeast(dependents)
                 # Overdue pruning is only a warning, and the most expensive to check.
                 maintenance = MaintenanceFacts.read(connection, replace(scope, retention=None), workers)
                 schedules = _failing_schedules(connection, scope, workers)
@@ -239,12 +241,14 @@ def _workers_message(scope: Scope, workers: list[ReportedWorker]) -> str:
 
 def _jobs_message(jobs: JobFacts, dependents: int) -> str:
     blocked = "".join(
-        f" 1 job is {reason}." if count == 1 else f" {format_count(capped(count, COUNT_LIMIT))} jobs are {reason}."
+        f" 1 job is {reason}."
+        if count == 1 and not isinstance(count, AtLeast)
+        else f" {format_count(count)} jobs are {reason}."
         for count, reason in (
             (jobs.blocked, "blocked by an order key or a limit"),
             (dependents, "waiting for dependencies"),
         )
-        if count
+        if count or isinstance(count, AtLeast)
     )
     if not jobs.due:
         return f"No jobs are ready to run.{blocked}" if blocked else "No jobs are waiting."

@@ -4,7 +4,7 @@ from collections.abc import Iterator, Sequence
 
 from django.utils.translation import gettext, ngettext
 
-from django_pgqueue.core.formatting import capped, format_count, format_duration
+from django_pgqueue.core.formatting import AtLeast, capped, format_count, format_duration
 from django_pgqueue.core.text import manage_command
 from django_pgqueue.db.limits.blocked_jobs import StalledGroup
 
@@ -13,15 +13,16 @@ from .problem import Problem, Severity, jobs_page, names, quoted
 COUNTED_DEPENDENTS = 100
 
 
-def stuck_dependents(job_ids: Sequence[int], backend: str) -> Iterator[Problem]:
+def stuck_dependents(job_ids: Sequence[int], backend: str, *, is_partial: bool = False) -> Iterator[Problem]:
     """Yield a problem if there are jobs that wait for a dependency that will not succeed by itself."""
     if not job_ids:
         return
+    count = AtLeast(len(job_ids)) if is_partial else capped(len(job_ids), COUNTED_DEPENDENTS)
     text = ngettext(
         "Job %(job)s is waiting for a dependency that has failed or was cancelled.",
         "%(count)s jobs are waiting for dependencies that have failed or were cancelled, such as job %(job)s.",
         len(job_ids),
-    ) % {"count": format_count(capped(len(job_ids), COUNTED_DEPENDENTS)), "job": job_ids[0]}
+    ) % {"count": format_count(count), "job": job_ids[0]}
     remedy = gettext("Requeue those dependencies, or cancel the waiting job. To list them, run: %(command)s")
     command = manage_command("pgqueue show", job_ids[0], backend=backend)
     problem = Problem("failed_dependency", Severity.WARNING, text, remedy, jobs_page(q=f"#{job_ids[0]}"))

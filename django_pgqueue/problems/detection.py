@@ -153,7 +153,9 @@ class _Checks:
 
     def _check_tasks(self) -> list[FailingTask]:
         """Return the tasks that keep failing."""
-        failing = failures.failing_tasks(self._connection, RECENT_SECONDS)
+        failing, is_partial = failures.failing_tasks(self._connection, RECENT_SECONDS)
+        if is_partial:
+            self._unchecked.append(gettext("failing tasks"))
         self._found += tasks.failing_tasks(failing)
         self._found += tasks.long_jobs(running_jobs.long_jobs(self._connection, HUNG_AFTER_SECONDS))
         return failing
@@ -161,7 +163,7 @@ class _Checks:
     def _check_waiting_jobs(self) -> None:
         self._found += jobs.unanswered_effects(effects.unanswered(self._connection), self._alias)
         stuck = reports.stuck(self._connection, blocked_jobs.COUNTED_DEPENDENTS)
-        self._found += blocked_jobs.stuck_dependents(stuck.ids, self._backend_alias)
+        self._found += blocked_jobs.stuck_dependents(stuck.ids, self._backend_alias, is_partial=stuck.is_partial)
         if stuck.is_partial and not stuck.ids:
             self._unchecked.append(gettext("failed dependencies"))
 
@@ -175,8 +177,6 @@ class _Checks:
             count, last_at = failures.dead_letters(self._connection)
             if last_at is not None:
                 self._found.append(tasks.dead_letters(count, last_at))
-        if not failing and failures.has_unsearched_failures(self._connection, RECENT_SECONDS):
-            self._unchecked.append(gettext("failing tasks"))
 
     def _check_commits(self) -> None:
         if problem := commits.hanging_commits(self._connection):

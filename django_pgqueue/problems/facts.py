@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from django.utils.translation import gettext_lazy as _
 
+from django_pgqueue.core.formatting import AtLeast
 from django_pgqueue.db.base import Connection
 from django_pgqueue.db.claim import due
 from django_pgqueue.db.controls.paused_queues import QueuePause
@@ -16,6 +17,7 @@ from django_pgqueue.db.monitoring.calls import stored_calls
 from django_pgqueue.db.monitoring.heartbeats import RefusedJob, ReportedWorker
 from django_pgqueue.db.monitoring.locks import Wait, waits
 from django_pgqueue.db.monitoring.running_jobs import LongRunning
+from django_pgqueue.db.monitoring.statistics import COUNT_LIMIT
 from django_pgqueue.db.monitoring.waiting_jobs import FutureJob, JobOfUnknownTask
 from django_pgqueue.db.scan import QueueRange, scan_queues
 from django_pgqueue.models.calls import call_of
@@ -71,11 +73,15 @@ class JobFacts(NamedTuple):
             for queue_range in scan_queues(connection, sorted(scope.requested_queues) or None)
             if scope.includes_queue(queue_range.queue_name) and queue_range.queue_name not in paused
         ]
+        all_blocked = blocked(connection)
         blocked_ranges = [
             each
-            for each in blocked(connection)
+            for each in all_blocked
             if scope.includes_queue(each.queue_range.queue_name) and each.queue_range.queue_name not in paused
         ]
+        waiting = sum(each.waiting for each in blocked_ranges)
+        if sum(each.waiting for each in all_blocked) >= COUNT_LIMIT:  # all queues share a limit
+            waiting = AtLeast(waiting)
         due_ranges = due([*ranges, *(each.queue_range for each in blocked_ranges if each.ready)])
         unknown, has_more_jobs = waiting_jobs.job_of_unknown_task(connection, ranges, scope.max_wait)
         interval = max((worker.run_interval or 0.0 for worker in live), default=0.0)
@@ -99,7 +105,7 @@ class JobFacts(NamedTuple):
                 if scope.includes_queue(group.queue_name) and group.holder_queue not in outages
             ],
             outages=list(outages.values()),
-            blocked=sum(each.waiting for each in blocked_ranges),
+            blocked=waiting,
             unchecked=[subject for subject, is_partial in searches if is_partial],
             future=next((job for job in future if job.queue_name not in paused), None),
         )

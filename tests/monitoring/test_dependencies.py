@@ -35,6 +35,20 @@ def test_a_long_wait_for_dependencies_is_counted_but_raises_no_alarm(admin):
 
 
 @pytest.mark.system
+@pytest.mark.parametrize(("limit", "text"), [(2, "0+ jobs are"), (3, "No jobs are waiting.")])
+@pytest.mark.parametrize("reason", ["depends_on", "order_key"])
+def test_a_health_check_marks_a_count_whose_limit_another_queue_has_used_up(monkeypatch, reason, limit, text):
+    for module in ("monitoring.health", "problems.facts"):
+        monkeypatch.setattr(f"django_pgqueue.{module}.COUNT_LIMIT", limit)
+    register_fake_worker()
+    email = add.using(queue_name="email", order_key="account:7")
+    first = email.enqueue(1, 2)
+    (email.using(depends_on=[first]) if reason == "depends_on" else email).enqueue_many([[1, 2]] * 2)
+
+    assert text in run_checks(queue_names=["default"])["jobs"].message
+
+
+@pytest.mark.system
 def test_jobs_behind_a_dead_letter_are_reported_until_it_is_requeued():
     register_fake_worker()
     parts = [add.enqueue(1, 2), add.using(max_attempts=1).enqueue(1, "a")]

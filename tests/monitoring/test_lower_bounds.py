@@ -2,18 +2,23 @@
 
 import json
 from io import StringIO
+from itertools import product
 
 import pytest
 from django.core.management import call_command
 from django.db import connection
 from django.test.utils import CaptureQueriesContext
+from django.utils import timezone, translation
 
-from django_pgqueue.db.monitoring import statistics
+from django_pgqueue.admin.overview import page as overview
+from django_pgqueue.db.monitoring import failures, statistics
 from django_pgqueue.models import Job, stats
 from django_pgqueue.monitoring.prometheus import StatsCollector
+from django_pgqueue.problems.blocked_jobs import stuck_dependents
+from tests.support import incident
 from tests.support.admin_pages import OVERVIEW, rows_of, text_of
 from tests.support.helpers import run_sql
-from tests.support.monitoring import fail
+from tests.support.monitoring import fail, make_worker, problems
 
 LIMIT = 4
 
@@ -138,3 +143,51 @@ def test_the_command_says_that_successes_are_counted_later_than_failures(flags, 
     fail(failed)
 
     assert "other attempts can take a minute to appear" in printed(*flags)
+
+
+def attempts_by_task():
+    return sorted((each.subject.task_path, str(each.subject.capped_failures)) for each in problems("failing_task"))
+
+
+@pytest.mark.parametrize(
+    ("tasks", "errors", "expected"),
+    [
+        ("a", "xxx", [("a", "3")]),
+        ("a", "xyxyxy", [("a", "2+"), ("a", "2+")]),  # Its errors share the sample of a task.
+        ("abc", "xxx", [("a", "2+"), ("b", "2+"), ("c", "2+")]),  # The tasks share a limit.
+    ],
+)
+def test_the_sampled_attempts_of_a_task_behind_a_flood_are_marked(monkeypatch, tasks, errors, expected):
+    monkeypatch.setattr(failures, "SCANNED_ATTEMPTS", 6)
+    monkeypatch.setattr(failures, "SAMPLED_JOBS", 4)
+    for task_path, error in [*product(tasks, errors), *[("noisy", "x")] * 6]:
+        incident.fail(task_path, {"finished_at": timezone.now()}, error_class=error)
+
+    assert attempts_by_task() == [*expected, ("noisy", "6+")]
+
+
+@pytest.mark.parametrize(("attempts", "notices"), [(3, 0), (4, 1)])
+def test_a_failing_task_does_not_hide_that_others_may_have_been_missed(monkeypatch, attempts, notices):
+    monkeypatch.setattr(failures, "SEARCHED_ATTEMPTS", 3)
+    for _ in range(attempts):
+        incident.fail("noisy")
+
+    assert (len(problems("failing_task")), len(problems("incomplete_check"))) == (1, notices)
+
+
+@pytest.mark.parametrize(("is_partial", "text"), [(False, "2 jobs are waiting"), (True, "2+ jobs are waiting")])
+def test_jobs_with_failed_dependencies_are_marked_if_not_all_were_checked(is_partial, text):
+    with translation.override("en"):
+        [problem] = stuck_dependents([1, 2], "default", is_partial=is_partial)
+
+    assert problem.text.startswith(text)
+
+
+@pytest.mark.parametrize("count", [1, 3])
+def test_the_overview_says_if_it_leaves_out_workers(admin_client, settings, monkeypatch, count):
+    settings.LANGUAGE_CODE = "en"
+    monkeypatch.setattr(overview, "SHOWN_WORKERS", 2)
+    for number in range(count):
+        make_worker(f"web-{number}")
+
+    assert ("Only the first 2 workers are shown." in text_of(admin_client.get(OVERVIEW))) == (count == 3)

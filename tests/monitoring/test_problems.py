@@ -101,7 +101,7 @@ def test_failures_count_only_for_dead_letters_and_retrying_jobs():
     make_job("failed")  # has no attempts
     make_attempt(make_job("failed", attempts=1), ended_at=timezone.now() - timedelta(days=2))
 
-    [task] = failures.failing_tasks(connection, 3_600)
+    [task], _ = failures.failing_tasks(connection, 3_600)
 
     assert (task.failures, task.dead_letters) == (2, 1)
     plan = run_sql(f"EXPLAIN {failures.FAILING_SQL}", {"seconds": 3_600, "limit": failures.SCANNED_ATTEMPTS})
@@ -136,7 +136,7 @@ def test_failures_before_requeue_do_not_count():
     for version, (attempt, error) in enumerate([(1, "Old"), (2, "Old"), (3, "Old"), (1, "New"), (2, "New")], 1):
         make_attempt(job, claim_version=version, attempt=attempt, error_class=error, ended_at=timezone.now())
 
-    assert [(task.error_class, task.failures) for task in failures.failing_tasks(connection, 3_600)] == [("New", 2)]
+    assert [(task.error_class, task.failures) for task in failures.failing_tasks(connection, 3_600)[0]] == [("New", 2)]
 
 
 @pytest.mark.parametrize(

@@ -226,8 +226,8 @@ class Overview:
     def numbers(self) -> list[key_numbers.Number]:
         if self.stats is None:
             return []
-        workers = (self.can_view_workers and self.workers) or []
-        slots = sum(worker.slots for worker in workers if worker.state.is_active) if len(workers) < SHOWN_WORKERS else 0
+        workers = (self.can_view_workers and not self.may_have_more_workers and self.workers) or []
+        slots = sum(worker.slots for worker in workers if worker.state.is_active)
         return key_numbers.of(self.stats.hour, slots, self._job_list_url)
 
     def hour(self) -> Period | None:
@@ -250,6 +250,10 @@ class Overview:
             lambda: (list(workers[:SHOWN_WORKERS]), worker_state.running_jobs(self._database) if reads_jobs else {}),
         )
         return None if found is None else list(self._with_jobs(*found))
+
+    @property
+    def may_have_more_workers(self) -> bool:
+        return len(self.workers or ()) == SHOWN_WORKERS
 
     def _with_jobs(self, workers: list[Any], running: dict[str, list[Any]]) -> Iterator[WorkerRow]:
         counts = self._job_counts(running)

@@ -108,12 +108,17 @@ FAILING_SQL = _FAILING_SQL.format(
     is_truncated="(SELECT count(*) FROM latest) = %(limit)s",
 )
 
+# Whether the period has attempts beyond the latest, and beyond those that the next statement searches.
 HAS_MORE_FAILURES_SQL = """
-SELECT ended_at > clock_timestamp() - make_interval(secs => %(seconds)s::float8)
-  FROM django_pgqueue_jobattempt
- ORDER BY id DESC
-OFFSET %(limit)s
- LIMIT 1
+SELECT (SELECT ended_at FROM django_pgqueue_jobattempt ORDER BY id DESC OFFSET %(limit)s LIMIT 1) > since,
+       (
+        SELECT ended_at
+          FROM django_pgqueue_jobattempt
+         WHERE id <= (SELECT max(id) - %(attempts)s FROM django_pgqueue_jobattempt)
+         ORDER BY id DESC
+         LIMIT 1
+       ) > since
+  FROM (SELECT clock_timestamp() - make_interval(secs => %(seconds)s::float8)) AS period(since)
 """
 
 # One task may account for all the latest attempts. This samples the dead letters of each other task with an index-only
@@ -151,34 +156,22 @@ HIDDEN_FAILING_SQL = _FAILING_SQL.format(
              LIMIT %(limit)s
            ))
     """,
-    is_truncated="count(*) >= %(sample)s",
+    is_truncated="sum(count(*)) OVER (PARTITION BY task_path) >= %(sample)s"
+    " OR (SELECT count(*) FROM latest) >= %(limit)s",
 )
 
 
-def failing_tasks(connection: Connection, within: float) -> list[FailingTask]:
-    """Return the tasks that fail repeatedly and have failed in the last *within* seconds."""
+def failing_tasks(connection: Connection, within: float) -> tuple[list[FailingTask], bool]:
+    """Return the tasks that fail repeatedly and have failed in the last *within* seconds, and if any may be missing."""
     parameters = {"seconds": within, "limit": SCANNED_ATTEMPTS}
     tasks = [FailingTask(*row) for row in fetch(connection, FAILING_SQL, parameters)]
-    if fetch(connection, HAS_MORE_FAILURES_SQL, parameters) != [(True,)]:
-        return tasks
-    known = [task.task_path for task in tasks]
-    search = {"dead_letters": SEARCHED_DEAD_LETTERS, "attempts": SEARCHED_ATTEMPTS, "sample": SAMPLED_JOBS}
-    rows = fetch(connection, HIDDEN_FAILING_SQL, {**parameters, **search, "known": known})
-    return tasks + [task for task in map(FailingTask._make, rows) if task.task_path not in known]
-
-
-HAS_UNSEARCHED_FAILURES_SQL = """
-SELECT ended_at > clock_timestamp() - make_interval(secs => %(seconds)s::float8)
-  FROM django_pgqueue_jobattempt
- WHERE id <= (SELECT max(id) - %(limit)s FROM django_pgqueue_jobattempt)
- ORDER BY id DESC
- LIMIT 1
-"""
-
-
-def has_unsearched_failures(connection: Connection, within: float) -> bool:
-    """Return whether more attempts failed in the last *within* seconds than `failing_tasks` reads."""
-    return fetch(connection, HAS_UNSEARCHED_FAILURES_SQL, {"seconds": within, "limit": SEARCHED_ATTEMPTS}) == [(True,)]
+    [(has_more, is_partial)] = fetch(connection, HAS_MORE_FAILURES_SQL, {**parameters, "attempts": SEARCHED_ATTEMPTS})
+    if has_more:
+        known = [task.task_path for task in tasks]
+        search = {"dead_letters": SEARCHED_DEAD_LETTERS, "attempts": SEARCHED_ATTEMPTS, "sample": SAMPLED_JOBS}
+        rows = fetch(connection, HIDDEN_FAILING_SQL, {**parameters, **search, "known": known})
+        tasks += [task for task in map(FailingTask._make, rows) if task.task_path not in known]
+    return tasks, bool(is_partial)
 
 
 DEAD_LETTERS_SQL = """
