@@ -35,9 +35,7 @@ def section(client):
 def summaries(markup):
     """The visible texts of the problems whose remedy is folded."""
     found = re.findall(r"<summary>(.*?)</summary>", markup, re.S)
-    return [
-        unescape(without_tags(each.replace("</b>:", ":"))).replace("\N{MULTIPLICATION SIGN}", "x") for each in found
-    ]
+    return [unescape(without_tags(each.replace("</b>:", ":"))) for each in found]
 
 
 def failures(client):
@@ -51,7 +49,11 @@ def test_failing_tasks_share_a_card_and_show_the_latest_message_of_each_error(vi
     retrying = make_job(task_path="shop.mail", attempts=3)
     make_attempt(retrying, attempt=3, message="", ended_at=timezone.now())
 
-    assert failures(viewer) == ["export 2x OSError: disk full", "export 1x HTTPError (503): busy", "mail 1x OSError"]
+    assert failures(viewer) == [
+        "export 2 attempts OSError: disk full",
+        "export 1 attempt HTTPError (503): busy",
+        "mail 1 attempt OSError",
+    ]
     assert section(viewer).count("Failing tasks") == 1
 
 
@@ -77,7 +79,7 @@ def test_a_count_that_may_be_too_low_is_marked(viewer, monkeypatch):
     for _ in range(3):
         fail("shop.export")
 
-    assert failures(viewer) == ["export 2+x OSError: unplugged"]
+    assert failures(viewer) == ["export 2+ attempts OSError: unplugged"]
 
 
 def test_a_message_is_masked_before_it_is_shortened_and_stays_text(viewer):
@@ -88,7 +90,7 @@ def test_a_message_is_masked_before_it_is_shortened_and_stays_text(viewer):
     markup = section(viewer)
 
     [line] = failures(viewer)
-    assert line == f'log_in 1x OSError: "><b>********</b>{"x" * 160} ******** {"y" * 12}…'
+    assert line == f'log_in 1 attempt OSError: "><b>********</b>{"x" * 160} ******** {"y" * 12}…'
     assert "tiger" not in markup and "<b>*" not in markup
 
 
@@ -96,7 +98,7 @@ def test_no_message_is_shown_if_the_arguments_are_too_large_to_mask_it(viewer):
     columns = {"args": ["ann", "tiger"], "kwargs": {"filler": [str(hash((each,))) for each in range(9_000)]}}
     fail(admin_tasks.log_in.module_path, columns, message="Tiger: tiger")
 
-    assert failures(viewer) == ["log_in 1x OSError"]
+    assert failures(viewer) == ["log_in 1 attempt OSError"]
 
 
 @pytest.mark.parametrize("method", ["get_queryset", "has_view_permission"])
@@ -109,7 +111,7 @@ def test_no_message_is_shown_of_a_job_that_a_subclass_hides(admin, monkeypatch, 
     monkeypatch.setattr(JobAdmin, method, overrides[method])
 
     assert admin.get(page_of(hidden)).status_code in (302, 403)
-    assert failures(admin) == ["a 1x OSError", "b 1x OSError: public"]
+    assert failures(admin) == ["a 1 attempt OSError", "b 1 attempt OSError: public"]
 
 
 def test_only_the_first_lines_have_a_message(viewer, monkeypatch):
@@ -117,7 +119,7 @@ def test_only_the_first_lines_have_a_message(viewer, monkeypatch):
     fail("shop.a")
     fail("shop.b")
 
-    assert failures(viewer) == ["a 1x OSError: unplugged", "b 1x OSError"]
+    assert failures(viewer) == ["a 1 attempt OSError: unplugged", "b 1 attempt OSError"]
 
 
 def test_query_count_is_independent_of_the_lines(admin):
@@ -211,7 +213,7 @@ def test_a_detail_is_left_out_if_its_table_has_been_locked_since_the_problems_we
 
     markup = section(viewer)
 
-    assert "export_orders 1x OSError" in summaries(markup)
+    assert "export_orders 1 attempt OSError" in summaries(markup)
     assert "resize_image" in markup and " waiting<" not in markup
 
 

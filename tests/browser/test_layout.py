@@ -7,7 +7,7 @@ from django.utils import timezone
 
 from tests.admin.conftest import MAIN_PAGES
 from tests.support import busy_site
-from tests.support.admin_pages import make_attempt, make_job, page_of
+from tests.support.admin_pages import LIST, make_attempt, make_job, page_of
 from tests.support.monitoring import append, make_worker
 from tests.support.schedules import make_schedule
 
@@ -112,3 +112,29 @@ def test_schedule_names_break_only_between_their_parts(visit):
 
         assert page.locator(".field-name a").count() == 1
         assert page.locator(".field-name a").evaluate_all(BROKEN_WORDS) == [], width
+
+
+@pytest.mark.usefixtures("_in_each_language")
+def test_the_buttons_for_all_matching_jobs_fit_a_phone(visit):
+    make_job()
+    page = visit(viewport={"width": 390, "height": 740})
+
+    page.goto(f"{LIST}?status=pending")
+
+    button = page.locator(".pgqueue-matching [value=cancel]").bounding_box()
+    assert button["x"] + button["width"] <= 390
+    assert page.locator(".pgqueue-matching").evaluate_all(OVERFLOWS) == [0]
+
+
+def test_the_time_of_a_running_job_stays_on_one_line(visit):
+    make_worker("web:1:a")
+    started = timezone.now() - timedelta(seconds=46)
+    make_job("running", task_path="shop.synchronize_subscriptions", claimed_by="web:1:a/1", claimed_at=started)
+    page = visit()
+    page.goto(MAIN_PAGES["Overview"])
+    time = page.locator(".pgqueue-workers .pgqueue-note")
+
+    for width in range(1100, 1440, 20):
+        page.set_viewport_size({"width": width, "height": 720})
+
+        assert time.evaluate("time => time.getClientRects().length") == 1, width

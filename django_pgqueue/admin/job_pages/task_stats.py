@@ -154,6 +154,7 @@ def view(model_admin: ReadOnlyAdmin, request: HttpRequest) -> HttpResponse:
         "headings": [_heading(name, since, order) for name in ("task", *BACKLOG_LABELS, *COLUMNS)],
         "tasks": [_row(task, backlog) for task in shown],
         "is_truncated": len(tasks) > len(shown),
+        "has_limited": any(backlog.counts[task.task_path, "limited"] for task in shown),
         "has_lower_bounds": bool(backlog.lower_bounds),
     }
     return TemplateResponse(request, "admin/django_pgqueue/job/task_stats.html", context)

@@ -17,7 +17,7 @@ from django.http import HttpRequest
 from django.utils.functional import cached_property
 from django.utils.html import format_html
 from django.utils.text import Truncator
-from django.utils.translation import gettext
+from django.utils.translation import gettext, ngettext
 
 from django_pgqueue import registry
 from django_pgqueue.admin.action_labels import REQUEUE
@@ -48,6 +48,7 @@ class Failure(NamedTuple):
     error: str
     message: str
     last_failed: str
+    attempts_text: str
 
 
 class ProblemRow(NamedTuple):
@@ -128,7 +129,9 @@ class ProblemList:
         message = Truncator(self._messages.get(task.last_attempt_id, "")).chars(SHOWN_MESSAGE_CHARS)
         last_failed = gettext("last: %(time)s ago") % {"time": format_duration(int(time.time() - task.last_failed_at))}
         name = registry.name_of(task.task_path)
-        return Failure(name, format_count(task.capped_failures), task.error_name, message, last_failed)
+        count = format_count(task.capped_failures)
+        attempts = ngettext("%(count)s attempt", "%(count)s attempts", task.capped_failures) % {"count": count}
+        return Failure(name, count, task.error_name, message, last_failed, attempts)
 
     @cached_property
     def _messages(self) -> dict[int, str]:
