@@ -210,6 +210,11 @@ class Scanned(NamedTuple):
     stopped_groups: Sequence[str] = ()
     job_keys: Sequence[str] = ()
     job_ids: Sequence[int] = ()
+    groups_read: int = 0
+
+    @property
+    def has_released(self) -> bool:
+        return any((self.unchecked_groups, self.stopped_groups, self.job_keys, self.job_ids))
 
 
 Scan = Callable[[Connection, Any, int], Scanned]
@@ -259,7 +264,8 @@ def repair_groups(connection: Connection, before: str | None, limit: int) -> Sca
     snapshots = state.read(connection, suspect, finds_checks=True) if suspect else []
     unchecked = [snapshot.state.name for snapshot in snapshots if _needs_check(snapshot)]
     request_checks(connection, unchecked)
-    return Scanned(groups[-1] if len(groups) == limit else None, unchecked, [name for (name,) in stopped])
+    position = groups[-1] if len(groups) == limit else None
+    return Scanned(position, unchecked, [name for (name,) in stopped], groups_read=len(groups))
 
 
 def _needs_check(snapshot: state.Snapshot) -> bool:

@@ -14,6 +14,8 @@ logger = logging.getLogger("django_pgqueue")
 
 BATCH = 500  # groups or rows per step
 PAUSE_SECONDS = 20.0  # between the starts of two passes
+GROUPS_PER_PAUSE = 10_000  # With more groups, that time grows in proportion, so that the load stays the same.
+MAX_PAUSE_SECONDS = 600.0
 MAX_LOGGED_NAMES = 5
 
 
@@ -27,12 +29,14 @@ class AdmissionRepair:
         self._scans: deque[repair.Scan] = deque()  # The scans that this pass has yet to complete.
         self._position: object = None  # Where the first of those scans continues.
         self._began = 0.0  # monotonic
+        self._groups_read = 0
+        self._has_released = False
 
     def repair(self) -> float:
         """Run the next step of a pass. Return the seconds until the following step."""
         began = clock.now()
         if not self._scans:
-            self._began = began
+            self._began, self._groups_read, self._has_released = began, 0, False
             with self._session.single() as connection:
                 if not repair.is_needed(connection, self._name):
                     return PAUSE_SECONDS
@@ -40,6 +44,8 @@ class AdmissionRepair:
         with self._session.transaction() as connection:
             scanned = self._scans[0](connection, self._position, self.batch.rows)
         self._position = scanned.position
+        self._groups_read += scanned.groups_read
+        self._has_released |= scanned.has_released
         if scanned.position is None:
             self._scans.popleft()
         _log("Released blocked jobs for which no admission check was pending, in %s.", scanned.unchecked_groups)
@@ -50,7 +56,13 @@ class AdmissionRepair:
         _log("Released deferred calls whose job key is free: %s.", scanned.job_keys)
         _log("Released blocked jobs that have no key: %s.", scanned.job_ids)
         now = clock.now()
-        return Unfinished(now - began) if self._scans else max(now - began, self._began + PAUSE_SECONDS - now)
+        return Unfinished(now - began) if self._scans else max(now - began, self._began + self._pause() - now)
+
+    def _pause(self) -> float:
+        """Return the seconds between the starts of the completed pass and the next."""
+        if self._has_released:  # The cause, such as a worker of an earlier release, may block further jobs.
+            return PAUSE_SECONDS
+        return max(PAUSE_SECONDS, min(PAUSE_SECONDS * self._groups_read / GROUPS_PER_PAUSE, MAX_PAUSE_SECONDS))
 
 
 def _log(message: str, names: Sequence[object]) -> None:

@@ -17,6 +17,7 @@ from django_pgqueue.db.limits import offers, state
 from django_pgqueue.db.limits import repair as scans
 from django_pgqueue.models import DeferredCall, DependencyCheck, Job, LaneCall, LaneFloor, LaneOffer
 from django_pgqueue.worker.maintenance import admission_repair
+from django_pgqueue.worker.maintenance.routines import Unfinished
 from django_pgqueue.worker.maintenance.session import MaintenanceSession
 from tests.support.app.model_tasks import price
 from tests.support.app.worker_tasks import leave_mark
@@ -325,3 +326,65 @@ def test_a_group_with_a_due_check_or_a_running_ordered_job_is_not_read():
         scans.repair_groups(connection, None, 10)
 
     assert read.call_args.args[1] == [ONE.name]
+
+
+class TestTheTimeBetweenPasses:
+    @pytest.fixture
+    def make_pass(self, monkeypatch, clock):
+        """Return a function that runs a pass whose steps take *step_seconds*, and returns the time between starts."""
+        monkeypatch.setattr(admission_repair, "BATCH", 3)
+        monkeypatch.setattr(admission_repair, "GROUPS_PER_PAUSE", 2)
+        transaction = MaintenanceSession.transaction
+
+        def make_pass(step_seconds=0.0):
+            def slow_transaction():
+                clock.now += step_seconds
+                return transaction(session)
+
+            began = clock.now
+            with mock.patch.object(session, "transaction", slow_transaction):
+                while isinstance(pause := routine.repair(), Unfinished):
+                    pass
+            clock.now += pause
+            return pytest.approx(clock.now - began)
+
+        with closing(MaintenanceSession(worker_config())) as session:
+            routine = admission_repair.AdmissionRepair("this", session)
+            yield make_pass
+
+    def schedule_groups(self, count):
+        for number in range(count):
+            enqueue(group=Group(f"order:{number}"), run_after=from_now(HOUR))
+
+    @pytest.mark.parametrize(("groups", "seconds"), [(0, 20), (1, 20), (2, 20), (3, 30), (7, 70), (61, 600)])
+    def test_it_grows_with_the_number_of_groups(self, make_pass, groups, seconds):
+        self.schedule_groups(groups)
+
+        assert [make_pass(), make_pass()] == [seconds, seconds]
+
+    def test_it_shrinks_with_the_number_of_groups(self, make_pass):
+        self.schedule_groups(7)
+        make_pass()
+        Job.objects.exclude(lane="order:0").cancel()
+
+        assert make_pass() == 20
+
+    def test_slow_statements_do_not_extend_it(self, make_pass):
+        self.schedule_groups(2)
+
+        assert make_pass(step_seconds=2) == 20
+
+    def test_it_stays_short_while_passes_find_something_to_release(self, make_pass):
+        self.schedule_groups(7)
+        with without_triggers():
+            enqueue(group=Group("order:z"))  # The first step over the groups finds it.
+
+        assert [make_pass(), make_pass()] == [20, 80]
+
+    def test_a_worker_that_is_not_the_newest_keeps_asking_whether_it_is(self, make_pass):
+        register_fake_worker("this")
+        self.schedule_groups(7)
+        make_pass()
+        register_fake_worker("newer")
+
+        assert make_pass() == 20
