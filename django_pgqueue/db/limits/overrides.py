@@ -38,7 +38,8 @@ class StoredOverride(NamedTuple):
     job_id: int | None
 
 
-# The end is finite because workers look for changed limits only while some check is.
+# An override without an end is due in the year 9999 rather than at 'infinity'. Workers scan rate-limited groups for
+# changed limits only while a check with a finite time exists (`are_in_use` in worker/claiming/admission_checks.py).
 SET_SQL = """
 INSERT INTO django_pgqueue_lanecall (id, lane, max_running, starts_per_second, override, started_at, due_at)
 VALUES (
