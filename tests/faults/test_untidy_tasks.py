@@ -288,6 +288,29 @@ def test_a_detached_server_outlives_the_interrupted_job_that_started_it(start_wo
             os.kill(pid, signal.SIGKILL)
 
 
+@pytest.mark.linux
+def test_a_detached_program_ends_with_the_process_that_started_it(start_worker, tmp_path):
+    def pids():
+        return [int(file.read_text()) for file in tmp_path.glob("*.pid")]
+
+    keeps_child = parts.wait_for_file.enqueue(str(tmp_path / "late.pid"))
+    result = parts.join_converters.enqueue(str(tmp_path))
+    worker = start_worker("--concurrency", "2", FRESH_CHILDREN="1", **OFTEN).wait_ready()
+    try:
+        wait_until(lambda: len(pids()) == 2 and Job.objects.get(pk=keeps_child.id).status == "running")
+        child, awaited = worker.child_pid, int((tmp_path / "awaited.pid").read_text())
+
+        cancel_running(result.id)
+        following = parts.wait_for_file.enqueue(str(tmp_path))
+        wait_until(lambda: not is_alive(awaited) and Job.objects.get(pk=following.id).status == "done")
+        (tmp_path / "interrupted").touch()
+
+        wait_until(lambda: len(pids()) == 3 and not any(map(is_alive, [child, *pids()])), "the programs to end")
+    finally:
+        for pid in filter(is_alive, pids()):
+            os.kill(pid, signal.SIGKILL)
+
+
 # ---- threads that aren't the worker's
 
 

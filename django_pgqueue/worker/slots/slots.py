@@ -53,6 +53,7 @@ from .event_loop import EventLoop
 from .job import InFlightJob
 from .routing import Router
 from .runner import AttemptOptions, AttemptRunner
+from .stopping.programs import ending_with_child
 from .stopping.stop import awaited_in_foreign_threads
 from .sync_calls import MIN_SHARED_THREADS, SyncCallQueue, Threads
 from .threads import FollowUp, Idle, ThreadPool
@@ -176,7 +177,7 @@ class Slots:
     def remaining_programs(self) -> set[int]:
         """Return the process ids of the programs that interrupted attempts may have left, when the child exits."""
         processes = awaited_in_foreign_threads(self._created_at)
-        processes |= {each for each in self.runner.spared_programs.copy() if each.is_running and not each.is_detached}
+        processes |= ending_with_child(self.runner.spared_programs.copy())
         for job in self.running():
             if stop := job.stop:
                 processes |= stop.remaining_programs()

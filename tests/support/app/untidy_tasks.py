@@ -443,6 +443,34 @@ def join_several_processes():
         process.join()
 
 
+def convert(file, when):
+    while not file.with_name(when).exists():
+        time.sleep(0.01)
+    converter = subprocess.Popen(["sleep", "600"], start_new_session=True)
+    file.with_suffix(".new").write_text(str(converter.pid))
+    file.with_suffix(".new").rename(file)
+    converter.wait()
+
+
+@task(max_attempts=1)
+def join_converters(folder):
+    """Each of three processes runs a detached program once a file exists."""
+    starts = {"awaited.pid": "start", "other.pid": "start", "late.pid": "interrupted"}
+    fork = multiprocessing.get_context("fork")
+    processes = [fork.Process(target=convert, args=[Path(folder, name), when]) for name, when in starts.items()]
+    for process in processes:
+        process.start()
+    Path(folder, "start").touch()
+    for process in processes:
+        process.join()
+
+
+@task
+def wait_for_file(path):
+    while not Path(path).exists():
+        time.sleep(0.01)
+
+
 @task(max_attempts=1)
 def start_servers():
     for note, options in ("session", {"start_new_session": True}), ("group", {"process_group": 0}), ("plain", {}):

@@ -96,9 +96,9 @@ class Programs:
         return _with_descendants(found.union(*self._noted.values()))
 
     def spared(self) -> set[Process]:
-        """Return the known programs that are still running, except those that clean up after a process pool."""
-        # A resource tracker exits by itself, after it has deleted the pool's semaphores and shared memory.
-        return {each for each in self.remaining([]) if "resource_tracker" not in _read(f"{each.pid}/cmdline")}
+        """Return the known programs that are still running, except the servers that the task itself has detached."""
+        servers = [each for root, tree in self._noted.items() if root.is_detached for each in tree]
+        return self.remaining([]) - _with_descendants(servers)
 
     def _recent(self, processes: Iterable[Process]) -> set[Process]:
         """Return those of *processes* that were started during the attempt."""
@@ -166,6 +166,12 @@ class Programs:
         """Call this when the attempt ends."""
         with self._lock:
             self._inputs.close()
+
+
+def ending_with_child(spared: Iterable[Process]) -> set[Process]:
+    """Return the *spared* programs that are still running, and all that they have started, even if it is detached."""
+    # A resource tracker exits by itself, after it has deleted the pool's semaphores and shared memory.
+    return {each for each in _with_descendants(spared) if "resource_tracker" not in _read(f"{each.pid}/cmdline")}
 
 
 def reads_from(thread: threading.Thread, processes: Iterable[Process]) -> bool:
