@@ -20,7 +20,7 @@ import inspect
 import logging
 import sys
 import traceback
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import datetime
 from importlib import import_module
@@ -327,11 +327,15 @@ def prepare_sources() -> None:
             logger.debug("The %s tasks could not be prepared.", source.task_prefix, exc_info=True)
 
 
-def is_importing_tasks() -> bool:
-    """Return whether the caller runs as part of the import of an app's ``tasks`` module."""
-    names = {f"{config.name}.tasks" for config in apps.get_app_configs()}
+def modules_being_imported() -> frozenset[str]:
+    """Return the names of the modules as part of whose import the caller runs."""
     frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()))
-    return any(each.f_code.co_name == "<module>" and each.f_globals.get("__name__") in names for each in frames)
+    return frozenset(each.f_globals.get("__name__", "") for each in frames if each.f_code.co_name == "<module>")
+
+
+def has_tasks_module(module_names: Container[str]) -> bool:
+    """Return whether an app's ``tasks`` module is among *module_names*."""
+    return any(f"{config.name}.tasks" in module_names for config in apps.get_app_configs())
 
 
 def has_sources() -> bool:
@@ -373,7 +377,7 @@ def dormant_schedule_modules(*, are_imported: bool) -> dict[str, str]:
         for name, path in _likely_modules(config)
         if not (are_imported and name in sys.modules) and _uses_schedule(path)
     }
-    reachable = _statically_imported() if candidates and not are_imported else set()
+    reachable = statically_imported() if candidates and not are_imported else set()
     return {name: advice for name, advice in candidates.items() if name not in reachable}
 
 
@@ -415,17 +419,19 @@ def _uses_schedule(path: Path) -> bool:
     return any(isinstance(node, ast.Call) and ast.unparse(node.func) in names for node in nodes)
 
 
-def _statically_imported() -> set[str]:
-    """Return the app modules that are reachable, through import statements, from those that every worker loads."""
+def statically_imported() -> set[str]:
+    """Return the modules that the apps' import statements lead to, from those that every worker loads."""
     found: set[str] = set()
     pending = [f"{config.name}.{name}" for config in _project_apps() for name in ("apps", "models", "admin", "tasks")]
     while pending:
         name = pending.pop()
-        if name in found or (config := apps.get_containing_app_config(name)) is None:
+        if name in found:
             continue
         found.add(name)
         parent = name.rpartition(".")[0]
         pending.append(parent)
+        if (config := apps.get_containing_app_config(name)) is None:
+            continue
         base = Path(config.path, *name.removeprefix(config.name).split("."))
         package, path = (name, base / "__init__.py") if base.is_dir() else (parent, base.with_suffix(".py"))
         for node in _nodes(path):

@@ -62,9 +62,16 @@ def left_out(alias: str) -> Iterator[Problem]:
 
 
 def _declared_too_late() -> Iterator[Problem]:
-    for name in () if _found_by_tasks is None else sorted(schedules.declared.keys() - _found_by_tasks):
-        remedy = f"Import the module that declares it in an app's tasks module. {SILENCING_HINT}"
-        yield _problem(name, "no tasks module imports it", remedy)
+    late = [] if _found_by_tasks is None else sorted(schedules.declared.keys() - _found_by_tasks)
+    reachable = registry.statically_imported() if late else set()
+    for name in late:
+        if reachable & schedules.declared[name].importers:  # The workers may meet a condition that this host doesn't.
+            text = f"The schedule {quoted(name)} does not run in this environment, because the tasks skip its import."
+            remedy = "If workers skip it too, import the module that declares it at the top of an app's tasks module."
+            yield Problem("unfit_schedule", Severity.INFO, text, remedy)
+        else:
+            remedy = f"Import the module that declares it in an app's tasks module. {SILENCING_HINT}"
+            yield _problem(name, "no tasks module imports it", remedy)
 
 
 def _never_imported() -> Iterator[Problem]:

@@ -137,6 +137,42 @@ def test_doctor_fails_for_a_schedule_that_only_the_urls_import(install, pgqueue,
     assert "declared in code" not in pgqueue("doctor", "--tasks")  # Now the order of the imports is unknown.
 
 
+SCHEDULES_A_TASK = "from django_pgqueue import schedule\nfrom billing.tasks import send\nschedule('@daily')(send)"
+
+
+@pytest.mark.parametrize("flags", [(), ("--tasks",)])
+@pytest.mark.parametrize(
+    "files",
+    [
+        {"cron.py": module()},
+        {"cron.py": SCHEDULES_A_TASK},
+        {"cron/__init__.py": "__import__('billing.sub.jobs')", "sub/jobs.py": module()},
+    ],
+    ids=["own task", "task of the tasks module", "indirect"],
+)
+def test_a_schedule_that_the_tasks_import_under_a_condition_is_a_notice(install, pgqueue, settings, files, flags):
+    tasks = "from django_pgqueue import task\n@task\ndef send(): pass\nif False: from . import cron"
+    install(files | {"tasks.py": tasks, "urls.py": "import billing.cron\nurlpatterns = []"})
+    settings.ROOT_URLCONF = "billing.urls"
+
+    output = pgqueue("doctor", *flags, skip_checks=False, code=0 if flags else None)
+
+    [line] = [line for line in output.splitlines() if "billing" in line]
+    assert line.startswith("INFO") and "the tasks skip its import" in line
+
+
+def test_a_condition_does_not_excuse_another_schedule_that_only_the_urls_import(install, pgqueue, settings):
+    tasks = "from django_pgqueue import task\n@task\ndef send(): pass\nif False: from . import cron"
+    views = f"from . import cron\n{SCHEDULES_A_TASK}"
+    install({"cron.py": module(), "tasks.py": tasks, "urls.py": f"{views}\nurlpatterns = []"})
+    settings.ROOT_URLCONF = "billing.urls"
+
+    output = pgqueue("doctor", "--tasks", skip_checks=False, code=1)
+
+    assert "'billing.tasks.send' is declared in code but does not run" in output
+    assert "'billing.cron.invoice' does not run in this environment" in output
+
+
 def test_doctor_accepts_a_schedule_that_the_urls_import_and_the_tasks_discover(install, pgqueue, settings):
     tasks = "from django.utils.module_loading import autodiscover_modules\nautodiscover_modules('reports')"
     install({"reports.py": module(), "tasks.py": tasks, "urls.py": "import billing.reports\nurlpatterns = []"})
