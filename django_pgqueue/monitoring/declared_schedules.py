@@ -2,11 +2,13 @@
 
 import sys
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any
 
 from django.core import checks
-from django.db import connections
+from django.core.exceptions import ImproperlyConfigured
+from django.db import DEFAULT_DB_ALIAS, DatabaseError, connections, router, transaction
+from django.db.migrations.executor import MigrationExecutor
 
 from django_pgqueue import registry, schedules
 from django_pgqueue.core.backends import valid_backends_in
@@ -99,9 +101,25 @@ def _with_taken_names(alias: str, backend: str, definitions: dict[str, dict[str,
         taken = set(
             Schedule.objects.using(alias).filter(backend=backend, fingerprint=None).values_list("name", flat=True)
         )
-    for name in sorted(taken & definitions.keys()):
+    names = sorted(taken & definitions.keys())
+    # A data migration of any app may delete the stored schedule, even one that is applied to the default database.
+    may_be_freed = names and any(map(_has_unapplied_migrations, {alias, DEFAULT_DB_ALIAS}))
+    for name in names:
         remedy = "Delete or rename that one, or give this one a name of its own: @schedule(..., name=...)."
-        yield _problem(name, "a schedule that was created in the admin or the database has its name", remedy)
+        problem = _problem(name, "a schedule that was created in the admin or the database has its name", remedy)
+        if may_be_freed:
+            remedy = f"Ignore this if an unapplied migration frees the name. {remedy}"
+            problem = Problem(problem.kind, Severity.INFO, problem.text, remedy)
+        yield problem
+
+
+def _has_unapplied_migrations(alias: str) -> bool:
+    """Return whether an app in the database *alias* has any, or ``False`` if they can't be read."""
+    with suppress(DatabaseError, ImproperlyConfigured), transaction.atomic(using=alias):
+        executor = MigrationExecutor(connections[alias])
+        plan = executor.migration_plan(executor.loader.graph.leaf_nodes())
+        return any(router.allow_migrate(alias, migration.app_label) for migration, _ in plan)
+    return False
 
 
 def _problem(name: str, cause: str, remedy: str) -> Problem:

@@ -2,15 +2,18 @@
 
 import sys
 from importlib import import_module
+from types import SimpleNamespace
 from unittest import mock
 
 import pytest
+from django.db import connection
+from django.db.migrations.recorder import MigrationRecorder
 
 from django_pgqueue import registry, schedules
 from django_pgqueue.checks import check_schedules_are_imported
 from django_pgqueue.worker.child.startup.schedule_sync import definitions_of
 from tests.commands.conftest import pgqueue as pgqueue
-from tests.support.helpers import backend
+from tests.support.helpers import backend, run_sql
 from tests.support.schedules import make_schedule
 
 pytestmark = pytest.mark.django_db
@@ -83,6 +86,35 @@ def test_doctor_reports_a_name_that_a_stored_schedule_has(install, pgqueue, fing
     make_schedule(name="billing.tasks.invoice", fingerprint=fingerprint, is_enabled=False)
 
     assert ("has its name" in pgqueue("doctor", "--tasks", code=code)) == bool(code)
+
+
+MIGRATION = "from django.db import migrations\nclass Migration(migrations.Migration): pass"
+
+
+@pytest.fixture
+def taken_before_migrating(install):
+    install({"tasks.py": module(), "migrations/__init__.py": "", "migrations/0001_initial.py": MIGRATION})
+    make_schedule(name="billing.tasks.invoice", fingerprint=None, is_enabled=False)
+
+
+def test_a_taken_name_is_a_notice_until_the_migrations_are_applied(taken_before_migrating, pgqueue):
+    output = pgqueue("doctor", "--tasks")
+
+    assert output.startswith("INFO") and "has its name" in output and "unapplied migration" in output
+    MigrationRecorder(connection).record_applied("billing", "0001_initial")
+    assert "unapplied migration" not in pgqueue("doctor", "--tasks", code=1)
+
+
+def test_a_migration_for_another_database_does_not_excuse_a_taken_name(taken_before_migrating, pgqueue, settings):
+    settings.DATABASE_ROUTERS = [SimpleNamespace(allow_migrate=lambda db, app_label, **hints: app_label != "billing")]
+
+    assert "has its name" in pgqueue("doctor", "--tasks", code=1)
+
+
+def test_a_taken_name_is_an_error_if_the_migrations_cannot_be_read(taken_before_migrating, pgqueue):
+    run_sql("ALTER TABLE django_migrations RENAME app TO unreadable")
+
+    assert "has its name" in pgqueue("doctor", "--tasks", code=1)
 
 
 def test_doctor_reports_only_the_schedule_that_the_database_cannot_store(install, pgqueue):
