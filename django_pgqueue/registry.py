@@ -307,6 +307,8 @@ def import_errors(*, with_sources: bool = True) -> dict[str, BaseException]:
             elif config.module is not None and module_has_submodule(config.module, "tasks"):
                 import_module(f"{config.name}.tasks")
         except BaseException as error:  # Rust extensions raise their own, and some modules call sys.exit()
+            if _is_interruption(error):
+                raise
             if isinstance(error, ModuleNotFoundError) and error.name in OTHER_QUEUES:
                 logger.debug("The tasks of %s are for %s, which is not installed.", config.name, error.name)
             else:

@@ -33,7 +33,7 @@ OWN_DIRECTORY = os.path.dirname(os.path.dirname(__file__)) + os.sep  # noqa: PTH
 # Where the errors of HTTP clients, or their responses, keep the status.
 HTTP_STATUS_ATTRIBUTES = ("status_code", "status", "http_status", "code")
 
-# False in a worker's slot on the main thread. The worker handles SIGINT, so a KeyboardInterrupt is the task's own.
+# False on the main thread of a worker's child. The worker handles SIGINT, so a KeyboardInterrupt is the project's own.
 may_get_ctrl_c: ContextVar[bool] = ContextVar("django_pgqueue_may_get_ctrl_c", default=True)
 
 # These descriptors read the value that Python stored, even if a subclass overrides the attribute.

@@ -8,6 +8,7 @@ import pytest
 from django.test import override_settings
 
 from django_pgqueue.checks import check_schedules_are_imported
+from django_pgqueue.exceptions import TaskTimeout
 from django_pgqueue.models import Declaration
 from django_pgqueue.monitoring import doctor
 from django_pgqueue.registry import import_task_modules
@@ -59,6 +60,16 @@ def test_base_exception_on_import_is_logged(install, caplog):
         assert not import_task_modules()
 
     assert "Panic: no GPU" in caplog.text
+
+
+@pytest.mark.parametrize("error_class", [KeyboardInterrupt, TaskTimeout])
+def test_an_interruption_of_the_caller_is_no_import_error(install, caplog, error_class):
+    text = f"from {error_class.__module__} import {error_class.__name__} as Stop\nraise Stop"
+
+    with install(f"parcels_{error_class.__name__}", text), pytest.raises(error_class):
+        import_task_modules()
+
+    assert "cannot be imported" not in caplog.text
 
 
 NIGHTLY = "from django_pgqueue import schedule, task\n@schedule('@daily')\n@task\ndef report(): ..."

@@ -218,3 +218,12 @@ def test_doctor_reports_the_first_error_of_a_module_that_cannot_be_imported_twic
     install({"tasks.py": tasks})
 
     assert "missing_package" in pgqueue("doctor", "--tasks", skip_checks=False, code=1)
+
+
+@pytest.mark.parametrize("skip_checks", [False, True])
+def test_ctrl_c_during_the_import_of_the_tasks_stops_doctor(install, pgqueue, skip_checks):
+    install({"tasks.py": "import billing\nif vars(billing).pop('is_first', False): raise KeyboardInterrupt"})
+    import_module("billing").is_first = True
+
+    with pytest.raises(KeyboardInterrupt):
+        pgqueue("doctor", "--tasks", skip_checks=skip_checks)

@@ -18,6 +18,7 @@ import threading
 from io import TextIOWrapper
 from typing import Any, NoReturn, TextIO
 
+from django_pgqueue.core.errors import may_get_ctrl_c
 from django_pgqueue.core.names import worker_name_from_owner
 from django_pgqueue.core.outcomes import ErrorRecord
 from django_pgqueue.core.system import register_at_fork, take_over_stdin
@@ -143,6 +144,7 @@ def _handle_signals(stop: Any) -> None:
     # because subprocesses of tasks would inherit SIG_IGN.
     for number in system.KEYBOARD_SIGNALS:
         signal.signal(number, lambda signum, frame: None)
+    may_get_ctrl_c.set(False)
     # A task may save and restore all handlers. Python doesn't know faulthandler's, so it would restore the default
     # handler, and the next stack dump would kill the child.
     if system.DUMP_SIGNAL is not None:

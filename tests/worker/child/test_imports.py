@@ -181,6 +181,17 @@ def test_the_first_job_has_the_modules_and_receivers_of_a_command(site, flags):
     assert "ERROR" not in worker.log and "imports the project again" not in worker.log
 
 
+@pytest.mark.parametrize("flags", ["", PRELOAD[0]])
+def test_a_keyboard_interrupt_that_a_tasks_module_raises_is_an_import_error(site, flags):
+    site.append("tasks", "if IN_CHILD: raise KeyboardInterrupt")
+    job_id = call("other_tasks.report")
+
+    worker = site.start(flags)
+
+    wait_for_status(job_id, "done")
+    assert "The tasks of store cannot be imported" in worker.log and "Ignoring --preload" not in worker.log
+
+
 @pytest.mark.parametrize("flags", ["", *PRELOAD])
 def test_schedules_that_only_the_urls_or_the_template_tags_import_do_not_run(site, flags):
     site.add_schedules_outside_tasks()

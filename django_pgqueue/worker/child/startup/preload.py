@@ -19,6 +19,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
+from django_pgqueue.core.errors import may_get_ctrl_c
 from django_pgqueue.core.system import RawSocket, duplicate_socket, take_over_stdin
 from django_pgqueue.registry import import_task_modules
 from django_pgqueue.worker import launch
@@ -46,6 +47,7 @@ def serve_forks(handover: Handover | None = None, other_obstacles: Callable[[], 
     # Exit with the supervisor, even during an import that hangs. Forks don't inherit this.
     prctl(PR_SET_PDEATHSIG, unix.signal.SIGKILL)
     signal.signal(signal.SIGINT, lambda number, frame: None)  # the supervisor decides how to react to Ctrl-C
+    may_get_ctrl_c.set(False)
     with socket.socket(fileno=take_over_stdin()) as channel:
         channel.setblocking(True)
         with channel.makefile() as lines:
