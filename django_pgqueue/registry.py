@@ -15,7 +15,6 @@ module, but its schedule runs only if a ``tasks`` module imports it.
 A path of the form ``prefix:name`` imports nothing. It belongs to the app whose config is a `TaskSource` for the prefix.
 """
 
-import ast
 import inspect
 import logging
 import sys
@@ -24,7 +23,6 @@ from collections.abc import Container, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import datetime
 from importlib import import_module
-from importlib.util import resolve_name
 from pathlib import Path
 from types import FunctionType
 from typing import Any, Protocol, cast
@@ -36,6 +34,7 @@ from django.dispatch import receiver
 from django.utils.module_loading import module_has_submodule
 
 from .compat import InvalidTask, Task
+from .core import import_statements
 from .core.errors import is_keyboard_interrupt
 from .core.loggers import keeping_loggers_enabled
 from .core.outcomes import ErrorRecord
@@ -373,14 +372,21 @@ def dormant_schedule_modules(*, are_imported: bool) -> dict[str, str]:
     In a worker the tasks *are_imported*, so the answer is exact. Other processes import further modules, such as views,
     so there the import statements are followed statically.
     """
+    folders = _app_folders()
     candidates = {
         name: f"Add 'import {name}' to the module {config.name}.tasks."
         for config in _project_apps()
-        for name, path in _likely_modules(config)
-        if not (are_imported and name in sys.modules) and _uses_schedule(path)
+        for name, path in import_statements.likely_modules(config.name, folders)
+        if not (are_imported and name in sys.modules) and import_statements.uses_schedule(path)
     }
     reachable = statically_imported() if candidates and not are_imported else set()
     return {name: advice for name, advice in candidates.items() if name not in reachable}
+
+
+def statically_imported() -> set[str]:
+    """Return the modules that the apps' import statements lead to, from those that every worker loads."""
+    loaded = [f"{config.name}.{name}" for config in _project_apps() for name in ("apps", "models", "admin", "tasks")]
+    return import_statements.reachable_from(loaded, _app_folders())
 
 
 def _project_apps() -> list[AppConfig]:
@@ -388,70 +394,5 @@ def _project_apps() -> list[AppConfig]:
     return [each for each in packages if each.name.partition(".")[0] not in ("django", "django_pgqueue")]
 
 
-def _likely_modules(config: AppConfig) -> Iterator[tuple[str, Path]]:
-    """Yield the app's top-level modules and its ``tasks`` at any depth. Reading all would slow down every command."""
-    root = Path(config.path)
-    for path in sorted({*root.glob("*.py"), *_task_files(root, {Path(each.path) for each in apps.get_app_configs()})}):
-        parts = [part for part in path.relative_to(root).with_suffix("").parts if part != "__init__"]
-        if parts != ["tasks"] and not any(part in ("tests", "conftest") or part.startswith("test_") for part in parts):
-            yield ".".join([config.name, *parts]), path
-
-
-def _task_files(folder: Path, app_folders: set[Path]) -> Iterator[Path]:
-    """Yield the files of the ``tasks`` modules and packages in *folder* and its subpackages, except in other apps."""
-    yield from (*folder.glob("tasks.py"), *folder.glob("tasks/**/*.py"))
-    for package in {path.parent for name in ("__init__.py", "tasks.py") for path in folder.glob(f"*/{name}")}:
-        is_app = package in app_folders or any((package / name).exists() for name in ("apps.py", "migrations"))
-        if package.name.isidentifier() and not (is_app or package.is_symlink()):
-            yield from _task_files(package, app_folders)
-
-
-def _uses_schedule(path: Path) -> bool:
-    nodes = _nodes(path, containing=b"django_pgqueue")
-    packages = {
-        node.asname or node.name for node in nodes if isinstance(node, ast.alias) and node.name == "django_pgqueue"
-    }
-    names = {f"{package}.schedule" for package in packages} | {
-        alias.asname or "schedule"
-        for node in nodes
-        if isinstance(node, ast.ImportFrom) and node.module in ("django_pgqueue", "django_pgqueue.schedules")
-        for alias in node.names
-        if alias.name in ("schedule", "*")
-    }
-    return any(isinstance(node, ast.Call) and ast.unparse(node.func) in names for node in nodes)
-
-
-def statically_imported() -> set[str]:
-    """Return the modules that the apps' import statements lead to, from those that every worker loads."""
-    found: set[str] = set()
-    pending = [f"{config.name}.{name}" for config in _project_apps() for name in ("apps", "models", "admin", "tasks")]
-    while pending:
-        name = pending.pop()
-        if name in found:
-            continue
-        found.add(name)
-        parent = name.rpartition(".")[0]
-        pending.append(parent)
-        if (config := apps.get_containing_app_config(name)) is None:
-            continue
-        base = Path(config.path, *name.removeprefix(config.name).split("."))
-        package, path = (name, base / "__init__.py") if base.is_dir() else (parent, base.with_suffix(".py"))
-        for node in _nodes(path):
-            if isinstance(node, ast.Import):
-                pending += [alias.name for alias in node.names]
-            elif isinstance(node, ast.ImportFrom):
-                with suppress(ImportError):
-                    module = resolve_name("." * node.level + (node.module or ""), package)
-                    pending += [f"{module}.{alias.name}" for alias in node.names]
-            elif getattr(node, "id", getattr(node, "attr", "")) in ("import_module", "__import__"):
-                # It may import any module of its package.
-                pending += [other for other, _ in _likely_modules(config) if other.startswith(f"{package}.")]
-    return found
-
-
-def _nodes(path: Path, containing: bytes = b"import") -> list[ast.AST]:
-    try:
-        source = path.read_bytes()
-        return list(ast.walk(ast.parse(source))) if containing in source else []
-    except (OSError, SyntaxError, ValueError):
-        return []
+def _app_folders() -> dict[str, Path]:
+    return {config.name: Path(config.path) for config in apps.get_app_configs()}
