@@ -19,7 +19,7 @@ import inspect
 import logging
 import sys
 import traceback
-from collections.abc import Container, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import datetime
 from importlib import import_module
@@ -63,6 +63,12 @@ class TaskSource(Protocol):
     """An ``AppConfig`` that provides the tasks whose ``module_path`` is ``f"{task_prefix}:{name}"``."""
 
     task_prefix: str
+
+    # A source may lack any of these four, so callers test for them.
+    skips_checks: bool  # Whether workers start as with ``--skip-checks``.
+    prepare_imports: Callable[[], None]  # Prepares the calling thread for importing the ``tasks`` modules.
+    expiry_of: Callable[[dict[str, Any]], datetime | None]  # Reads a job's expiry from its metadata.
+    watch_early_imports: Callable[[], Any]  # Returns an `ImportWatch` for ``--preload all``; see `worker.early_fork`.
 
     def import_tasks(self) -> None:
         """Load the tasks and declare their schedules. This is the counterpart of importing a ``tasks`` module."""
