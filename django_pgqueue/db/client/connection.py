@@ -447,7 +447,8 @@ def is_pooled(connection: psycopg.Connection, if_direct: str = "") -> bool:
     """
     statement = POOLED_SQL.format(if_direct=if_direct or "NULL")
     info = connection.info
-    # Pgpool-II reports the pid of its last server and the state of its first, which is a standby after a failover.
+    # Pgpool-II reports the state of its main node, which may be a standby after a failover. The pid is that of its last
+    # node, or of the main node on a cached connection.
     reported = {"process_id": info.backend_pid, "reports_standby": info.parameter_status("in_hot_standby") == "on"}
     return fetch(connection, statement, reported)[0][0]
 

@@ -119,7 +119,8 @@ def _reason_to_spare(alias: str) -> str:
 def _leads_to_pgpool(parameters: dict[str, Any]) -> bool:
     """Raise if that is unknown. A full Pgpool-II accepts no login, so an address that doesn't respond may be one."""
     doubts = []
-    attempts: list[Any] = conninfo_attempts(parameters)  # psycopg would try them too, but raise only the last error.
+    # psycopg would try them too, but it lists their errors in one message, and each must be judged separately.
+    attempts: list[Any] = conninfo_attempts(parameters)
     for attempt in attempts:
         try:
             connection = psycopg.connect(**attempt)
