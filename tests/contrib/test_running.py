@@ -126,6 +126,20 @@ def test_retries_and_the_last_attempt_are_recorded_as_one_cause(define, error_cl
     assert recorded == [recorded[0]] * 3 and recorded[0][0].endswith(error_class.__name__)
 
 
+@pytest.mark.parametrize("error_class", [PermissionError, Declined, Refused])
+def test_no_retry_for_an_expected_exception_is_recorded_as_a_failure(define, error_class):
+    def pay(self):
+        raise error_class(402, "no funds")
+
+    result = define(
+        pay, autoretry_for=[error_class], throws=(error_class,), max_retries=2, default_retry_delay=0
+    ).delay()
+
+    assert len(run_jobs()) == 3
+    assert job_of(result).status == "cancelled"
+    assert not job_of(result).failed_attempts.exclude(outcome="cancelled").exists()
+
+
 def errors_in(caplog):
     return [record.name for record in caplog.records if record.levelno >= logging.ERROR]
 

@@ -252,9 +252,9 @@ class Attempt:
             self._own_row().update(snoozes=0)
 
     def _retry(self, retry: Message, request: exceptions.Retry) -> NoReturn:
-        if request.exc is None or self._is_expected(request.exc):
+        if (error := _original_error(request)) is None or self._is_expected(error):
             raise Snooze(retry.eta or 0, str(request))
-        raise pgqueue_exceptions.RetryForCause(retry.eta or 0, str(request)) from _original_error(request)
+        raise pgqueue_exceptions.RetryForCause(retry.eta or 0, str(request)) from error
 
     def _is_expected(self, error: BaseException) -> bool:
         return bool(self.task.throws) and isinstance(error, self.task.throws)
