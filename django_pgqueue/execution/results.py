@@ -6,8 +6,10 @@ over, so ``worker_ids`` and ``errors`` only cover the counted attempts since the
 """
 
 import json
+import pkgutil
 from collections import defaultdict
 from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import fields
 from functools import cache, cached_property
 from typing import TYPE_CHECKING, Any
@@ -17,7 +19,8 @@ from django.utils import timezone
 
 from django_pgqueue import registry
 from django_pgqueue.compat import Task as DjangoTask
-from django_pgqueue.compat import TaskError, TaskResult, TaskResultDoesNotExist, TaskResultStatus
+from django_pgqueue.compat import TaskError as DjangoTaskError
+from django_pgqueue.compat import TaskResult, TaskResultDoesNotExist, TaskResultStatus
 from django_pgqueue.core import serialization
 from django_pgqueue.core.errors import get_class_path
 from django_pgqueue.core.job_result import JobResult, MissingResult, Progress
@@ -35,6 +38,33 @@ if TYPE_CHECKING:
     from django_pgqueue.models import Job
 
 BATCH_ROWS = 200
+
+
+class TaskError(DjangoTaskError):
+    """
+    Django's ``TaskError``, but ``exception_class`` also finds a nested class, such as ``Order.DoesNotExist``.
+
+    Keep its name and module. In earlier releases they lead to Django's class, so those can load its pickles.
+    """
+
+    __slots__ = ()
+    __hash__ = DjangoTaskError.__hash__
+
+    def __eq__(self, other: object) -> bool:
+        if not isinstance(other, DjangoTaskError):
+            return NotImplemented
+        return (self.exception_class_path, self.traceback) == (other.exception_class_path, other.traceback)
+
+    @property
+    def exception_class(self) -> type[BaseException]:
+        try:
+            return super().exception_class
+        except ImportError:
+            with suppress(ImportError, AttributeError, ValueError):
+                found = pkgutil.resolve_name(self.exception_class_path)
+                if isinstance(found, type) and issubclass(found, BaseException):
+                    return found
+            raise
 
 
 def from_new_job(
@@ -271,5 +301,5 @@ def _most_recent(earlier: Sequence[EarlierAttempt], count: int) -> Sequence[Earl
     return earlier[-count:] if count > 0 else []
 
 
-def _errors(attempts: Sequence[EarlierAttempt]) -> list[TaskError]:
+def _errors(attempts: Sequence[EarlierAttempt]) -> list[DjangoTaskError]:
     return [TaskError(exception_class_path=attempt.error_class, traceback=attempt.traceback) for attempt in attempts]
