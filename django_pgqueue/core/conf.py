@@ -8,6 +8,7 @@ To add an option, add a documented field to `Options` and a case to `_parse_opti
 """
 
 import math
+import os
 import re
 import sys
 from collections.abc import Mapping
@@ -371,6 +372,11 @@ def option_values(name: str) -> list[Any]:
 def has_settings_module() -> bool:
     """Return whether another process can load the same settings, which it cannot after ``settings.configure()``."""
     return bool(getattr(settings, "SETTINGS_MODULE", None))
+
+
+def static_directories() -> list[str | os.PathLike[str]]:
+    """Return the directories in ``STATICFILES_DIRS``, without their prefixes."""
+    return [entry[1] if isinstance(entry, list | tuple) else entry for entry in settings.STATICFILES_DIRS]
 
 
 def tenant_apps() -> list[str]:

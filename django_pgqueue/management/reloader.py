@@ -21,9 +21,10 @@ from pathlib import Path
 from types import FrameType, TracebackType
 
 from django.apps import apps
+from django.template.autoreload import get_template_directories
 from django.utils import autoreload
 
-from django_pgqueue.core import system
+from django_pgqueue.core import conf, system
 from django_pgqueue.core.stop_requests import StopRequests
 from django_pgqueue.core.text import escape_line
 
@@ -102,10 +103,19 @@ class Watcher(autoreload.StatReloader):
         super().__init__()
         if apps.ready:
             autoreload.autoreload_started.send(sender=self)  # receivers add directories
+            self._ignore_static_files()
         self._changed: Path | None = None
         self._sources: set[Path] = set()
         self._states: dict[Path, tuple[int, int]] = {}
         self.changed_file()
+
+    def _ignore_static_files(self) -> None:
+        """django-browser-reload watches all of them, but only to reload the browser."""
+        listed = [*conf.static_directories(), *(Path(config.path, "static") for config in apps.get_app_configs())]
+        static = {Path(each).resolve() for each in listed} - {each.resolve() for each in get_template_directories()}
+        for directory, patterns in self.directory_globs.items():
+            if directory.resolve() in static:
+                patterns.discard("**/*")
 
     def changed_file(self) -> Path | None:
         """Return one of the files that have changed since the last call, or ``None``."""

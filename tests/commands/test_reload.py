@@ -10,6 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 from django.db import connection
+from django.utils.autoreload import autoreload_started
 
 from django_pgqueue.management import reloader
 from django_pgqueue.management.reloader import Watcher
@@ -180,6 +181,37 @@ def test_watcher_sees_source_files_and_templates_only(tmp_path, monkeypatch, set
     def is_noticed(name):
         write(tmp_path / name, "changed")
         return watcher.changed_file() is not None
+
+    assert list(filter(is_noticed, [*ignored, *watched])) == watched
+
+
+@pytest.mark.system
+def test_watcher_ignores_static_files_that_are_watched_for_the_browser(tmp_path, monkeypatch, settings):
+    ignored = ["assets/site.css", "vendor/lib.js", "styled_shop/static/shop/shop.css"]
+    watched = ["assets/build.py", "assets/prices.json", "frontend/index.html", "jinja/mail.html"]
+    for name in ["styled_shop/__init__.py", *ignored, *watched]:
+        write(tmp_path / name)
+    monkeypatch.syspath_prepend(tmp_path)
+    settings.INSTALLED_APPS = ["styled_shop"]
+    settings.STATICFILES_DIRS = [f"{tmp_path}/jinja/../assets", ("lib", tmp_path / "vendor"), tmp_path / "frontend"]
+    settings.TEMPLATES = [{**settings.TEMPLATES[0], "DIRS": [tmp_path / "frontend"]}]
+    monkeypatch.setattr(reloader, "_project_directories", lambda: {tmp_path})
+    monkeypatch.setattr("django.utils.autoreload.iter_all_python_module_files", frozenset)
+
+    def watch(sender, **kwargs):
+        for name in ("assets", "vendor", "styled_shop/static", "frontend", "jinja"):  # as django-browser-reload does
+            sender.watch_dir(tmp_path / name, "**/*")
+        sender.watch_dir(tmp_path / "assets", "*.json")
+
+    def is_noticed(name):
+        write(tmp_path / name, "changed")
+        return watcher.changed_file() is not None
+
+    autoreload_started.connect(watch)
+    try:
+        watcher = Watcher()
+    finally:
+        autoreload_started.disconnect(watch)
 
     assert list(filter(is_noticed, [*ignored, *watched])) == watched
 
