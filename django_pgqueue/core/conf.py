@@ -374,6 +374,12 @@ def has_settings_module() -> bool:
     return bool(getattr(settings, "SETTINGS_MODULE", None))
 
 
+def settings_packages() -> list[str]:
+    """Return the names of the packages that contain the settings module, at any depth."""
+    parts = (getattr(settings, "SETTINGS_MODULE", None) or "").split(".")
+    return [".".join(parts[:end]) for end in range(1, len(parts))]
+
+
 def static_directories() -> list[str | os.PathLike[str]]:
     """Return the directories in ``STATICFILES_DIRS``, without their prefixes."""
     return [entry[1] if isinstance(entry, list | tuple) else entry for entry in settings.STATICFILES_DIRS]

@@ -16,9 +16,15 @@ def likely_modules(app_name: str, app_folders: Mapping[str, Path]) -> Iterator[t
     """Yield the app's top-level modules and its ``tasks`` at any depth. Reading all would slow down every command."""
     root = app_folders[app_name]
     for path in sorted({*root.glob("*.py"), *_task_files(root, set(app_folders.values()))}):
-        parts = [part for part in path.relative_to(root).with_suffix("").parts if part != "__init__"]
+        name = module_name(app_name, root, path)
+        parts = name.removeprefix(app_name).split(".")[1:]
         if parts != ["tasks"] and not any(part in ("tests", "conftest") or part.startswith("test_") for part in parts):
-            yield ".".join([app_name, *parts]), path
+            yield name, path
+
+
+def module_name(package: str, folder: Path, path: Path) -> str:
+    """Return the name of the module at *path*, which is below the *folder* of *package*."""
+    return ".".join([package, *(part for part in path.relative_to(folder).with_suffix("").parts if part != "__init__")])
 
 
 def _task_files(folder: Path, app_folders: set[Path]) -> Iterator[Path]:

@@ -3,14 +3,17 @@
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
+from pathlib import Path
 from typing import Any
 
+from django.apps import apps
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
 from django.db import DEFAULT_DB_ALIAS, DatabaseError, connections, router, transaction
 from django.db.migrations.executor import MigrationExecutor
 
 from django_pgqueue import registry, schedules
+from django_pgqueue.core import conf, import_statements
 from django_pgqueue.core.backends import valid_backends_in
 from django_pgqueue.db.batches import write_isolating_errors
 from django_pgqueue.db.ddl.schema import relations
@@ -54,6 +57,7 @@ def left_out(alias: str) -> Iterator[Problem]:
     if not checks.Warning("", id="django_pgqueue.W005").is_silenced():
         yield from _declared_too_late()
         yield from _never_imported()
+        yield from _beside_settings()
     for backend in valid_backends_in(alias):
         definitions, errors = schedules.runnable_definitions(backend.alias, backend.settings.max_attempts)
         for name, error in errors.items():
@@ -83,6 +87,21 @@ def _never_imported() -> Iterator[Problem]:
             yield Problem("unfit_schedule", Severity.ERROR, text, f"{remedy} {SILENCING_HINT}")
         elif _found_by_tasks is None:  # Either the URLs have imported it, or the tasks in a hidden way.
             text = f"The schedules in {module} probably do not run, because no tasks module seems to import it."
+            yield Problem("unfit_schedule", Severity.INFO, text, remedy)
+
+
+def _beside_settings() -> Iterator[Problem]:
+    """The project's own package is usually no app, so workers don't import its ``tasks`` module."""
+    modules = {
+        import_statements.module_name(package, folder, path): path
+        for package in conf.settings_packages()
+        for folder in map(Path, getattr(sys.modules.get(package), "__path__", ()))
+        for path in (*folder.glob("*.py"), *folder.glob("tasks/**/*.py"))
+    }
+    for module in sorted(modules.keys() - sys.modules.keys()):
+        if apps.get_containing_app_config(module) is None and import_statements.uses_schedule(modules[module]):
+            text = f"The schedules in {module} do not run, because it is not in an installed app."
+            remedy = f"Move them and their tasks to the tasks module of an installed app. {SILENCING_HINT}"
             yield Problem("unfit_schedule", Severity.INFO, text, remedy)
 
 

@@ -8,6 +8,7 @@ from unittest import mock
 import pytest
 from django.db import connection
 from django.db.migrations.recorder import MigrationRecorder
+from django.test import override_settings
 
 from django_pgqueue import registry, schedules
 from django_pgqueue.checks import check_schedules_are_imported
@@ -227,3 +228,51 @@ def test_ctrl_c_during_the_import_of_the_tasks_stops_doctor(install, pgqueue, sk
 
     with pytest.raises(KeyboardInterrupt):
         pgqueue("doctor", "--tasks", skip_checks=skip_checks)
+
+
+@pytest.fixture
+def project(install, settings):
+    """Return a function that adds files to the package "billing", which has the settings and is not an app."""
+
+    def project(files, settings_module="billing.settings", apps=()):
+        installed = settings.INSTALLED_APPS
+        install({settings_module.removeprefix("billing.").replace(".", "/") + ".py": "", **files})
+        import_module(settings_module)
+        settings.INSTALLED_APPS = [*installed, *apps]
+        settings.SETTINGS_MODULE = settings_module
+
+    return project
+
+
+@pytest.mark.parametrize("settings_module", ["billing.settings", "billing.settings.production"])
+@pytest.mark.parametrize(
+    ("file", "name"),
+    [("tasks.py", "tasks"), ("cron.py", "cron"), ("tasks/__init__.py", "tasks"), ("tasks/daily.py", "tasks.daily")],
+)
+def test_a_schedule_beside_the_settings_is_a_notice(project, pgqueue, settings, settings_module, file, name):
+    project({file: module(), "helpers.py": "import django_pgqueue"}, settings_module)
+
+    [line, _remedy] = pgqueue("doctor", "--tasks").splitlines()
+
+    assert line.startswith("INFO") and f"billing.{name} do not run, because it is not in an installed app" in line
+    assert f"billing.{name}" not in sys.modules
+    silenced = override_settings(SILENCED_SYSTEM_CHECKS=["django_pgqueue.W005"], SETTINGS_MODULE=settings_module)
+    with silenced:
+        assert pgqueue("doctor", "--tasks") == "No problems found.\n"
+
+
+def test_a_module_beside_the_settings_may_schedule_an_apps_task_if_it_is_imported(project, pgqueue):
+    tasks = "from django_pgqueue import task\n@task\ndef send(): pass\nimport billing.cron"
+    cron = SCHEDULES_A_TASK.replace("billing.tasks", "billing.shop.tasks")
+    project({"cron.py": cron, "shop/__init__.py": "", "shop/tasks.py": tasks}, apps=["billing.shop"])
+
+    assert pgqueue("doctor", "--tasks") == "No problems found.\n"
+    assert list(definitions_of("default")) == ["billing.shop.tasks.send"]
+
+
+def test_a_settings_package_that_is_an_app_is_checked_only_as_an_app(project, pgqueue):
+    project({"tasks.py": module(), "cron.py": module()}, apps=["billing"])
+
+    [line, _remedy] = pgqueue("doctor", "--tasks", code=1).splitlines()
+
+    assert "billing.cron do not run, because no tasks module imports it" in line
