@@ -137,12 +137,28 @@ class TestEmailBackend:
         assert len(run_jobs(raise_errors=True)) == 1
         assert sent[0].subject == "Montag"
 
-    def test_an_error_report_is_sent_directly(self, sent, settings):
-        settings.ADMINS = TO if django.VERSION >= (6, 0) else [("Ada", TO[0])]
+    @pytest.mark.parametrize("sender", ["errors@example.com", "shop@example.com"])
+    @pytest.mark.parametrize(("setting", "send"), [("ADMINS", mail.mail_admins), ("MANAGERS", mail.mail_managers)])
+    def test_an_error_report_is_sent_directly(self, sent, settings, sender, setting, send):
+        settings.SERVER_EMAIL, settings.DEFAULT_FROM_EMAIL = sender, "shop@example.com"
+        setattr(settings, setting, TO if django.VERSION >= (6, 0) else [("Ada", TO[0])])
 
-        mail.mail_admins("Error", "Traceback")
+        send("Error", "Traceback")
 
         assert (len(sent), Job.objects.count()) == (1, 0)
+
+    @pytest.mark.parametrize(
+        ("subject", "recipients"),
+        [("Reset", TO[1:]), ("Reset", TO[:1]), ("[Django] Offer", TO[1:]), ("[Django] Offer", TO)],
+        ids=["customer", "admin", "prefix", "customer and admin"],
+    )
+    def test_other_mail_is_queued_if_error_reports_have_the_same_sender(self, sent, settings, subject, recipients):
+        settings.SERVER_EMAIL = settings.DEFAULT_FROM_EMAIL = "shop@example.com"
+        settings.ADMINS = TO[:1] if django.VERSION >= (6, 0) else [("Ada", TO[0])]
+
+        mail.send_mail(subject, "Hello", None, recipients)
+
+        assert (sent, Job.objects.count()) == ([], 1)
 
     def test_an_invalid_header_is_reported_to_the_caller(self, sent):
         with pytest.raises(ValueError, match="Header values"):
