@@ -213,11 +213,12 @@ def test_dependencies_are_followed(db):
     [
         "/* traced */ SET work_mem = '77MB'",
         "-- traced\nSET SCHEMA 'elsewhere'",
+        "SET LOCAL work_mem = '77MB'",
         "SET SESSION CHARACTERISTICS AS TRANSACTION READ ONLY",
         "SELECT set_config('app.tenant', 'of the job', false)",
         SQL("CREATE TEMP TABLE {} ()").format(Identifier("of the job")),
     ],
-    ids=["comment", "schema", "characteristics", "custom", "temporary table"],
+    ids=["comment", "schema", "local", "characteristics", "custom", "temporary table"],
 )
 def test_isolate_undoes_a_jobs_changes_to_the_session_and_keeps_the_tests(db, statement):
     state = (

@@ -2,7 +2,7 @@
 
 import pytest
 from django.core.management import call_command
-from django.db import OperationalError, connection
+from django.db import OperationalError, connection, transaction
 
 from django_pgqueue.db import done_jobs
 from django_pgqueue.models import Job
@@ -16,6 +16,27 @@ pytestmark = [pytest.mark.system, pytest.mark.django_db(transaction=True)]
 WAITING_BUILD_SQL = """
 SELECT pid FROM pg_stat_progress_create_index WHERE current_locker_pid = %s
 """
+BLOCKED_BY_SQL = "SELECT pid FROM pg_stat_activity WHERE %s = ANY(pg_blocking_pids(pid))"
+
+
+def test_dropping_the_remains_of_a_build_blocks_no_enqueue():
+    call_command("migrate", "django_pgqueue", "0043", verbosity=0)
+    run_sql("CREATE INDEX pgqueue_job_done ON django_pgqueue_job (task_path, id) WHERE status = 'done'")
+
+    with actor() as backup:
+        sql(backup, "BEGIN")
+        [(backup_pid,)] = sql(backup, "SELECT pg_backend_pid() FROM (SELECT count(*) FROM django_pgqueue_job) AS jobs")
+        repeated = InThread(lambda: call_command("migrate", "django_pgqueue", verbosity=0))
+        try:
+            wait_until(lambda: run_sql(BLOCKED_BY_SQL, [backup_pid]), "migrate to wait for the backup")
+            with transaction.atomic():
+                run_sql("SET LOCAL lock_timeout = '2s'")
+                nothing.enqueue()
+        finally:
+            sql(backup, "ROLLBACK")
+            repeated.result()
+
+    assert done_jobs.is_indexed(connection)
 
 
 def test_jobs_run_and_are_found_before_during_and_after_an_interrupted_build(admin, capsys):

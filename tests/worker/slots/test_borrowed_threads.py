@@ -16,7 +16,7 @@ from django.core.cache import caches
 from django.db import connection, transaction
 from django.db.backends.postgresql.base import DatabaseWrapper
 
-from django_pgqueue import task
+from django_pgqueue import registry, task
 from django_pgqueue.compat import FRAMEWORK_LOGGER, InvalidTask, task_started
 from django_pgqueue.core.outcomes import Expired, Succeeded
 from django_pgqueue.exceptions import TaskCancelled
@@ -147,6 +147,27 @@ def test_cache_clients_of_sync_tasks_stay_in_their_thread_and_serve_one_job_at_a
         for may_end, job in rng.sample(running, 4):
             may_end.set()
             assert ended(job).error is None
+
+
+def test_the_first_job_of_an_async_task_leaves_its_thread_other_cache_clients(make_slots, monkeypatch):
+    # Until its task is found, a job starts in a thread. Here, enqueuing it has found the task.
+    monkeypatch.setattr(registry, "already_found", lambda task_path: None)
+    slots, may_end, clients = make_slots(2), threading.Event(), []
+
+    async def work_async():
+        clients.append(caches["default"])
+        while not may_end.is_set():
+            await asyncio.sleep(0.01)
+
+    first = submit(slots, work_async, tasks.act_async)
+    try:
+        wait_until(lambda: clients, "the async job to start")
+        assert ended(submit(slots, lambda: clients.append(caches["default"]))).error is None
+    finally:
+        may_end.set()
+
+    assert ended(first).error is None
+    assert clients[0] is not clients[1]
 
 
 def passing(execute, *args):
