@@ -5,7 +5,10 @@ With SCREENSHOTS set to a directory, this saves a picture of every page under ea
 """
 
 import socket
+from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
 
 import pytest
 from django.db import connection
@@ -91,122 +94,151 @@ def test_problems_of_an_incident_fit_in_600_pixels(page, theme, screenshot):
     assert page.locator(".pgqueue-now code:visible").count() == 1
 
 
-@pytest.mark.parametrize("theme", THEMES)
-def test_every_page_is_usable(page, theme, shop, screenshot):
-    def show(name, address=None):
+@dataclass
+class Visitor:
+    """Uses the admin in a *page*, and checks the layout of each page that it is asked to `show`."""
+
+    page: Any
+    theme: str
+    screenshot: Callable
+
+    def show(self, name, address=None):
         if address:
-            assert page.goto(address).status == 200
-        page.wait_for_load_state()
-        screenshot(page, f"{theme}-{name}", 900)
-        assert page.evaluate("document.documentElement.scrollWidth") <= WIDTH, name
-        for part in page.locator(".pgqueue-module, .pgqueue-form:not(.pgqueue-dates), .pgqueue-toolbar").all():
+            assert self.page.goto(address).status == 200
+        self.page.wait_for_load_state()
+        self.screenshot(self.page, f"{self.theme}-{name}", 900)
+        assert self.page.evaluate("document.documentElement.scrollWidth") <= WIDTH, name
+        for part in self.page.locator(".pgqueue-module, .pgqueue-form:not(.pgqueue-dates), .pgqueue-toolbar").all():
             assert part.bounding_box()["width"] > 400, name
-        assert page.evaluate(CLIPPED_BUTTONS) == [], name
+        assert self.page.evaluate(CLIPPED_BUTTONS) == [], name
         for label, path in MAIN_PAGES.items():
-            if page.url.endswith(path):
-                assert page.locator(".pgqueue-navigation [aria-current]:visible").all_inner_texts() == [label], name
-                assert page.get_by_text("(Show all)").count() == 0, name
+            if self.page.url.endswith(path):
+                current = self.page.locator(".pgqueue-navigation [aria-current]:visible")
+                assert current.all_inner_texts() == [label], name
+                assert self.page.get_by_text("(Show all)").count() == 0, name
         if name in TITLES:
-            assert page.get_by_role("heading", name=TITLES[name], exact=True).count() == 1, name
+            assert self.page.get_by_role("heading", name=TITLES[name], exact=True).count() == 1, name
         if name in PHONE_PAGES:
-            show_on_phone(name)
+            self.show_on_phone(name)
 
-    def show_on_phone(name):
-        page.set_viewport_size({"width": PHONE_WIDTH, "height": 900})
-        if theme != "grappelli":  # it has no layout for phones
-            page.wait_for_function(f"document.documentElement.scrollWidth <= {PHONE_WIDTH}")
-            for table in page.locator("#result_list").all():
+    def show_on_phone(self, name):
+        self.page.set_viewport_size({"width": PHONE_WIDTH, "height": 900})
+        if self.theme != "grappelli":  # it has no layout for phones
+            self.page.wait_for_function(f"document.documentElement.scrollWidth <= {PHONE_WIDTH}")
+            for table in self.page.locator("#result_list").all():
                 assert table.bounding_box()["width"] <= PHONE_WIDTH, name
-        screenshot(page, f"{theme}-{name}-phone", 900)
-        page.set_viewport_size({"width": WIDTH, "height": 900})
+        self.screenshot(self.page, f"{self.theme}-{name}-phone", 900)
+        self.page.set_viewport_size({"width": WIDTH, "height": 900})
 
-    def click(selector):
-        with page.expect_navigation():
-            page.locator(selector).locator("visible=true").first.click()
+    def click(self, selector):
+        with self.page.expect_navigation():
+            self.page.locator(selector).locator("visible=true").first.click()
 
-    def save():
-        click("[name=_save]")
+    def save(self):
+        self.click("[name=_save]")
 
-    def run_action(name, row):
-        page.locator(f".action-select[value='{row.pk}']").check()
-        with page.expect_navigation():
-            page.locator("select[name=action]").first.select_option(name, force=True)
-            page.locator("[name=index]").first.click()
+    def run_action(self, name, row):
+        self.page.locator(f".action-select[value='{row.pk}']").check()
+        with self.page.expect_navigation():
+            self.page.locator("select[name=action]").first.select_option(name, force=True)
+            self.page.locator("[name=index]").first.click()
 
-    # The overview
+
+@pytest.fixture
+def visitor(page, theme, screenshot):
+    return Visitor(page, theme, screenshot)
+
+
+@pytest.fixture
+def worker():
     with SchedulingWorker("web-1:4711"):
-        worker = Worker.objects.get()
-    show("home", "/admin/")
-    click(f"a[href='{APP}']")
-    show("overview")
+        return Worker.objects.get()
 
-    # Jobs
-    show("retrying-job", page_of(shop.retrying))
-    show("job", page_of(shop.dead))
-    click("#pgqueue-edit_and_requeue")
-    show("edit")
-    click("text=Back to the job")
-    click("#pgqueue-requeue")
-    show("move", f"{LIST}{shop.dead.pk}/move/")
+
+@pytest.mark.parametrize("theme", THEMES)
+def test_the_overview_and_workers_are_usable(visitor, shop, worker):
+    visitor.show("home", "/admin/")
+    visitor.click(f"a[href='{APP}']")
+    visitor.show("overview")
+
+    Worker.objects.update(seen_at=timezone.now())
+    visitor.show("workers", f"{APP}worker/")
+    visitor.show("worker", f"{APP}worker/{worker.pk}/change/")
+
+
+@pytest.mark.parametrize("theme", THEMES)
+def test_the_pages_of_a_job_are_usable(visitor, page, shop):
+    visitor.show("retrying-job", page_of(shop.retrying))
+    visitor.show("job", page_of(shop.dead))
+    visitor.click("#pgqueue-edit_and_requeue")
+    visitor.show("edit")
+    visitor.click("text=Back to the job")
+    visitor.click("#pgqueue-requeue")
+    visitor.show("move", f"{LIST}{shop.dead.pk}/move/")
     page.get_by_label("Priority").fill("5")
-    click(".pgqueue-form button")
+    visitor.click(".pgqueue-form button")
     assert Job.objects.filter(pk=shop.dead.pk, status="pending", priority=5).exists()
-    show("history", f"{LIST}{shop.dead.pk}/history/")
-    show("jobs", LIST)
-    run_action("requeue", shop.expired)
+    visitor.show("history", f"{LIST}{shop.dead.pk}/history/")
+
+
+@pytest.mark.parametrize("theme", THEMES)
+def test_the_lists_of_jobs_are_usable(visitor, page, shop):
+    visitor.show("jobs", LIST)
+    visitor.run_action("requeue", shop.expired)
     assert Job.objects.get(pk=shop.expired.pk).status == "pending"
-    show("failed-jobs", f"{LIST}?status=failed")
+    visitor.show("failed-jobs", f"{LIST}?status=failed")
     page.locator("summary", has_text="Time of failure").click()
     page.get_by_label("From", exact=True).fill("2020-01-01")
-    show("dates")
-    click(".pgqueue-dates button")
+    visitor.show("dates")
+    visitor.click(".pgqueue-dates button")
     assert page.url.endswith("?status=failed&from=2020-01-01&to=")
-    click(".pgqueue-matching [value=requeue]")
-    show("confirm")
+    visitor.click(".pgqueue-matching [value=requeue]")
+    visitor.show("confirm")
     assert page.get_by_role("button", name="Requeue jobs").is_visible()
-    show("dead-letters", f"{LIST}dead-letters/")
-    show("tasks", f"{LIST}tasks/")
+    visitor.show("dead-letters", f"{LIST}dead-letters/")
+    visitor.show("tasks", f"{LIST}tasks/")
     make_job("blocked", lane="order:customer:7")
-    show("groups", f"{LIST}groups/")
-    show("stack", f"{LIST}{shop.done.pk}/stack/")
+    visitor.show("groups", f"{LIST}groups/")
+    visitor.show("stack", f"{LIST}{shop.done.pk}/stack/")
 
-    # Schedules
+
+@pytest.mark.parametrize("theme", THEMES)
+def test_the_pages_of_schedules_are_usable(visitor, page, worker):
     page.goto(f"{APP}schedule/")
-    click(f"a[href^='{APP}schedule/add/']")
+    visitor.click(f"a[href^='{APP}schedule/add/']")
     for name, value in {"task_path": "shop.tasks.send_receipt", "args": "[7]", "every_seconds": "soon"}.items():
         page.locator(f"[name={name}]").fill(value)
-    save()
-    show("add-schedule")
+    visitor.save()
+    visitor.show("add-schedule")
     for field in page.locator("#schedule_form :is([type=text], [type=number], textarea):not([type=search])").all():
         assert field.evaluate(HAS_BORDER), field.get_attribute("name")
     page.locator("[name=every_seconds]").fill("1h")
-    save()
-    show("schedules")
+    visitor.save()
+    visitor.show("schedules")
     schedule = Schedule.objects.get(task_path="shop.tasks.send_receipt", args=[7], every_seconds=3_600)
-    show("schedule", f"{APP}schedule/{schedule.pk}/change/")
-    click("[formaction$='/switch_off/']")
+    visitor.show("schedule", f"{APP}schedule/{schedule.pk}/change/")
+    visitor.click("[formaction$='/switch_off/']")
     assert not Schedule.objects.get().is_enabled
-    show("delete-schedule", f"{APP}schedule/{schedule.pk}/delete/")
+    visitor.show("delete-schedule", f"{APP}schedule/{schedule.pk}/delete/")
 
-    # Paused queues
-    show("add-pause", f"{APP}pause/add/?queue_name=email")
-    save()
-    show("pause", f"{APP}pause/{Pause.objects.get().pk}/change/")
-    show("pauses", f"{APP}pause/")
-    run_action("resume", Pause.objects.get())
+
+@pytest.mark.parametrize("theme", THEMES)
+def test_the_pages_of_paused_queues_are_usable(visitor, shop):
+    visitor.show("add-pause", f"{APP}pause/add/?queue_name=email")
+    visitor.save()
+    visitor.show("pause", f"{APP}pause/{Pause.objects.get().pk}/change/")
+    visitor.show("pauses", f"{APP}pause/")
+    visitor.run_action("resume", Pause.objects.get())
     assert not Pause.objects.exists()
 
-    # Workers
-    Worker.objects.update(seen_at=timezone.now())
-    show("workers", f"{APP}worker/")
-    show("worker", f"{APP}worker/{worker.pk}/change/")
 
-    # Effects
+@pytest.mark.parametrize("theme", THEMES)
+def test_the_pages_of_effects_are_usable(visitor, page, shop):
     effect = Effect.objects.create(key="charge:order-102", status="unknown", job_id=shop.held.pk, token="t")
-    show("effects", f"{APP}effect/")
-    run_action("answer_selected", effect)
-    show("answer")
-    show("effect", f"{APP}effect/{effect.pk}/change/")
+    visitor.show("effects", f"{APP}effect/")
+    visitor.run_action("answer_selected", effect)
+    visitor.show("answer")
+    visitor.show("effect", f"{APP}effect/{effect.pk}/change/")
     page.get_by_label("It happened").check()
-    save()
+    visitor.save()
     assert Effect.objects.get().status == "happened"
