@@ -29,7 +29,7 @@ class RandomUUID(models.Func):
 
 
 class OwnRowExpression:
-    """Marks an expression by which no job comes to match because another has changed; see `models.selections`."""
+    """Marks an expression by which no job comes to match because another has changed; see `models.finding.actions`."""
 
 
 class OwnRowSubquery(OwnRowExpression, models.Subquery):

@@ -39,9 +39,10 @@ from django_pgqueue.db.base import atomic
 from django_pgqueue.exceptions import JobBusy, JobKeyHeld
 from django_pgqueue.models import Job
 from django_pgqueue.models.calls import call_of, describe_doubt, describe_edited_time
-from django_pgqueue.models.conditions import depends_only_on_own_row
 from django_pgqueue.models.dependencies import failed_dependencies_of
 from django_pgqueue.models.effects import holding_effect
+from django_pgqueue.models.finding.analysis import analyze
+from django_pgqueue.models.finding.table import has_id
 from django_pgqueue.models.pauses import missed_jobs_warning
 from django_pgqueue.models.querysets import (
     Changed,
@@ -51,7 +52,6 @@ from django_pgqueue.models.querysets import (
     reschedule_and_count,
     times_to_keep,
 )
-from django_pgqueue.models.slices import has_id
 
 from .action_forms import ActionForm, EditForm, MoveForm, RequeueForm, RescheduleForm
 from .action_labels import (
@@ -440,7 +440,7 @@ class JobActionsAdmin(ReadOnlyAdmin):
         self, request: HttpRequest, jobs: models.QuerySet, action: ActionLabels, **options: Any
     ) -> Changed | None:
         options = {**options, "each_batch": partial(self._log_many, request, action), "by": operator_name(request)}
-        if selects_across(request) and depends_only_on_own_row(jobs):  # A subclass may add any filter.
+        if selects_across(request) and analyze(jobs).depends_only_on_own_row:  # A subclass may add any filter.
             jobs = jobs.filter(status__in=action.from_statuses)  # Millions that match may be in other statuses.
         try:
             outcome = getattr(jobs, action.name)(**options)

@@ -33,11 +33,11 @@ from django_pgqueue.core.formatting import AtLeast, capped, format_count
 from django_pgqueue.core.states import Status
 from django_pgqueue.db.base import Connection, fetch
 from django_pgqueue.functions import ClockTimestamp
-from django_pgqueue.models import slices
 from django_pgqueue.models.calls import CALL_COLUMNS, PREVIEW_BYTES, with_json_text
-from django_pgqueue.models.candidates import not_done
-from django_pgqueue.models.conditions import by_ids, has_selective_index, listed_ids, possible_statuses
-from django_pgqueue.models.scans import EVERYWHERE, NEWEST, Reach, SearchResult, scan
+from django_pgqueue.models.finding import table
+from django_pgqueue.models.finding.analysis import analyze
+from django_pgqueue.models.finding.hints import by_ids, not_done
+from django_pgqueue.models.finding.lists import EVERYWHERE, NEWEST, Reach, SearchResult, scan
 from django_pgqueue.models.search import GROUP_PREFIX, Search, is_id
 from django_pgqueue.models.statuses import ORDERINGS, STATES, IndexRange, index_ranges, index_scans, stored_statuses
 
@@ -107,9 +107,9 @@ def count_in(parts: Iterable[models.QuerySet], statuses: Collection[str]) -> tup
     ids: list[int] = []
     for part in parts:
         # Once the total is capped, only check whether this part is empty.
-        if found := slices.count(part, max(1, COUNTED_ROWS - total)):
+        if found := table.count(part, max(1, COUNTED_ROWS - total)):
             total += found
-            ids += slices.first_ids(part.filter(status__in=statuses), COUNTED_ROWS - len(ids))
+            ids += table.first_ids(part.filter(status__in=statuses), COUNTED_ROWS - len(ids))
         if len(ids) == COUNTED_ROWS:
             break
     return capped(total, COUNTED_ROWS), ids
@@ -165,7 +165,7 @@ def access_for(jobs: models.QuerySet, query: Mapping[str, Any]) -> Access:
     if has_index:
         # Scattered rows cost more to fetch than a slice does, unless the index covers all filtered columns.
         is_covered = status == Status.FAILED and filters <= {"queue", "task", "since", *DATE_PARAMETERS}
-        threshold = slices.SLICE_ROWS if is_covered else min(slices.SLICE_ROWS, COUNTED_ROWS)
+        threshold = table.SLICE_ROWS if is_covered else min(table.SLICE_ROWS, COUNTED_ROWS)
         ranges = [each for stored in stored_statuses(status) for each in index_ranges(stored, jobs.db)]
         if _count(_split(jobs, ranges), threshold + 1) <= threshold:
             return Access.FILTERED_INDEX
@@ -178,13 +178,13 @@ def reach_of(request: HttpRequest) -> Reach:
         if EVERYWHERE_VAR in request.GET:
             return EVERYWHERE
         if (start := request.GET.get(OLDER_VAR)) is not None:
-            return Reach(True, int(start) if is_id(start) and int(start) < slices.MAX_ID else None, SEARCH_SECONDS)
-    return Reach(last_id=getattr(request, LAST_ID, None))
+            return Reach(True, SEARCH_SECONDS, int(start) if is_id(start) and int(start) < table.MAX_ID else None)
+    return Reach(likely_last_id=getattr(request, LAST_ID, None))
 
 
 def reach_of_action(jobs: models.QuerySet, *, is_timed: bool) -> Reach:
     """Return how far to search for all *jobs* of an action. If the list *is_timed*, so is a search of done jobs."""
-    is_limited = is_timed and Status.DONE in possible_statuses(jobs)
+    is_limited = is_timed and Status.DONE in analyze(jobs).statuses
     return EVERYWHERE._replace(seconds=ACTION_SEARCH_SECONDS) if is_limited else EVERYWHERE
 
 
@@ -219,7 +219,7 @@ class CappedPaginator(Paginator):
         if self.sorted_table is None:
             ids = self._ids(end)[first:]
         else:
-            ids = slices.first_ids(by_ids(self.sorted_table, self._ids(self.limit)), end)[first:]
+            ids = table.first_ids(by_ids(self.sorted_table, self._ids(self.limit)), end)[first:]
         positions = {pk: position for position, pk in enumerate(ids)}
         return sorted(by_ids(self._rows, ids), key=lambda row: positions[row.pk])
 
@@ -229,12 +229,13 @@ class CappedPaginator(Paginator):
         return list(dict.fromkeys([*self.pinned_ids, *found]))[:end]
 
     def _first_ids(self, limit: int) -> list[int]:
-        if self.matches is not None and (listed := listed_ids(self._rows)) is not None:  # A subclass may add others.
-            return slices.first_ids(by_ids(self._rows, listed), limit)
+        # A subclass may add other matches.
+        if self.matches is not None and (listed := analyze(self._rows).listed_ids) is not None:
+            return table.first_ids(by_ids(self._rows, listed), limit)
         ids: list[int] = []
         for rows in _split(self._rows, self.ranges):
             if len(ids) < limit:
-                ids += slices.first_ids(rows, limit - len(ids))
+                ids += table.first_ids(rows, limit - len(ids))
         return ids
 
     @cached_property
@@ -345,13 +346,13 @@ class JobChangeList(ChangeList):
         reach, next_id = self._paginator.reach, self._paginator.searched.next_id
         if not reach.everywhere:
             return {
-                "searched": format_count(slices.SLICE_ROWS),
+                "searched": format_count(table.SLICE_ROWS),
                 "url": self.get_query_string({OLDER_VAR: "all"}),
-                "has_last_date": reach.last_id is not None,
+                "has_last_date": reach.likely_last_id is not None,
             }
         return {
             "is_timed": True,
-            "started_at": self._creation_time(reach.last_id),
+            "started_at": self._creation_time(reach.continued_at),
             "stopped_at": self._creation_time(next_id),
             "url": "" if next_id is None else self.get_query_string({OLDER_VAR: next_id}),
         }
@@ -360,7 +361,7 @@ class JobChangeList(ChangeList):
         """Return when the job with this ID was created or, if it has been deleted, the next one."""
         if job_id is None:
             return ""
-        later = slices.whole_table(self.root_queryset).filter(pk__gte=job_id).order_by("pk")
+        later = table.whole_table(self.root_queryset).filter(pk__gte=job_id).order_by("pk")
         return datetime_html(later.values_list("created_at", flat=True).first() or timezone.now())
 
     def retention(self) -> str:
@@ -400,7 +401,8 @@ class JobChangeList(ChangeList):
             wanted = set(statuses) & set(stored_statuses(self.params["status"]))
             with self._planner_settings():
                 return count_in(_split(jobs, self._paginator.ranges), wanted)
-        if self._paginator.access is Access.FILTERED_INDEX and has_selective_index(jobs) and listed_ids(jobs) is None:
+        analysis = analyze(jobs)
+        if self._paginator.access is Access.FILTERED_INDEX and analysis.is_selective and analysis.listed_ids is None:
             return count_in([jobs.order_by()], statuses)
         applicable = jobs.filter(status__in=statuses)
         reach = reach_of_action(applicable, is_timed=self._older is not None)
@@ -409,8 +411,8 @@ class JobChangeList(ChangeList):
             return None
         others = scan(not_done(jobs), COUNTED_ROWS, EVERYWHERE).ids
         done = SearchResult([])
-        if Status.DONE in possible_statuses(jobs) - set(statuses):
-            counts_all = EVERYWHERE_VAR in self.params or listed_ids(jobs) is not None
+        if Status.DONE in analysis.statuses - set(statuses):
+            counts_all = EVERYWHERE_VAR in self.params or analysis.listed_ids is not None
             done = scan(jobs.filter(status=Status.DONE), COUNTED_ROWS, EVERYWHERE if counts_all else NEWEST)
         total = min(len({*ids, *others, *done.ids}), COUNTED_ROWS)
         return AtLeast(total) if done.is_partial else capped(total, COUNTED_ROWS), ids
@@ -485,7 +487,7 @@ def _split(jobs: models.QuerySet, ranges: Sequence[IndexRange]) -> list[models.Q
 def _count(parts: Iterable[models.QuerySet], limit: int) -> int:
     total = 0
     for rows in parts:
-        total += slices.count(rows, limit - total) if total < limit else 0
+        total += table.count(rows, limit - total) if total < limit else 0
     return total
 
 

@@ -30,8 +30,9 @@ from django_pgqueue.core.times import check_year
 from django_pgqueue.db import scan
 from django_pgqueue.db.base import Connection, fetch
 from django_pgqueue.functions import OwnRowSubquery
-from django_pgqueue.models import Job, slices
+from django_pgqueue.models import Job
 from django_pgqueue.models.dependencies import dependencies_of, dependents_of
+from django_pgqueue.models.finding import table
 from django_pgqueue.models.search import is_id
 from django_pgqueue.models.statuses import STATES, IndexRange, in_any, index_ranges
 from django_pgqueue.models.task_paths import task_paths
@@ -192,7 +193,7 @@ class StoredTasks:
         parameters = {
             "last_id": self._last_id or 0,
             "margin": OUT_OF_ORDER_ROWS,
-            "newest": slices.SLICE_ROWS,
+            "newest": table.SLICE_ROWS,
             "dead": dead_letters.SCANNED_JOBS if self._last_id is None else 0,
             "limit": MAX_STORED_TASKS,
         }

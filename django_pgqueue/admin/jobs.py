@@ -26,9 +26,9 @@ from django_pgqueue.core.states import LIVE, WAITING, Status
 from django_pgqueue.exceptions import NoStack
 from django_pgqueue.models import Job
 from django_pgqueue.models.calls import PREVIEW_BYTES, call_of
-from django_pgqueue.models.scans import EVERYWHERE, Reach, SearchResult
+from django_pgqueue.models.finding.lists import EVERYWHERE, Reach, SearchResult
+from django_pgqueue.models.finding.table import has_id
 from django_pgqueue.models.search import GROUP_PREFIX, Search, is_id
-from django_pgqueue.models.slices import has_id
 from django_pgqueue.models.statuses import stored_statuses
 
 from . import filters, paused_queues

@@ -1,25 +1,27 @@
 """
 Read the index ``pgqueue_job_done``, which has the done jobs of each task in the order of their IDs.
 
-Check `is_indexed` first, and run the other statements with PLANNER_SETTINGS_SQL.
+Check `indexes` first, and run the other statements with PLANNER_SETTINGS_SQL.
 """
 
 from collections.abc import Collection
 
 from .base import Connection, fetch
 
-IS_INDEXED_SQL = """
-SELECT
-  FROM pg_index
+INDEX = "pgqueue_job_done"
+
+INDEXES_SQL = """
+SELECT relname::text
+  FROM pg_index JOIN pg_class ON pg_class.oid = indexrelid
  WHERE indrelid = 'django_pgqueue_job'::regclass
-   AND indexrelid = to_regclass('pgqueue_job_done')
    AND indisvalid
+   AND NOT indisprimary
 """
 
 
-def is_indexed(connection: Connection) -> bool:
-    """Return whether the index can be used. It can't before ``migrate`` has finished building it."""
-    return bool(fetch(connection, IS_INDEXED_SQL, {}))
+def indexes(connection: Connection) -> set[str]:
+    """Return the usable indexes of jobs besides the primary key. INDEX is missing until ``migrate`` has built it."""
+    return {name for (name,) in fetch(connection, INDEXES_SQL, {})}
 
 
 # With "task_path = path", the primary key would provide the order too. The planner prefers that for a frequent task,
@@ -28,7 +30,7 @@ IDS_ABOVE_SQL = """
 SELECT ARRAY(
         SELECT id
           FROM django_pgqueue_job
-         WHERE status = 'done' AND task_path <= path AND (task_path, id) > (path, %(id)s::bigint)
+         WHERE status = 'done' AND task_path <= path AND (task_path, id) >= (path, %(id)s::bigint)
          ORDER BY task_path, id
          LIMIT %(limit)s
        )
@@ -39,7 +41,7 @@ IDS_BELOW_SQL = """
 SELECT ARRAY(
         SELECT id
           FROM django_pgqueue_job
-         WHERE status = 'done' AND task_path >= path AND (task_path, id) < (path, %(id)s::bigint)
+         WHERE status = 'done' AND task_path >= path AND (task_path, id) <= (path, %(id)s::bigint)
          ORDER BY task_path DESC, id DESC
          LIMIT %(limit)s
        )
@@ -47,8 +49,8 @@ SELECT ARRAY(
 """
 
 
-def ids_beyond(connection: Connection, paths: Collection[str], job_id: int, limit: int, *, below: bool) -> list[int]:
-    """Return, for each task of *paths*, the next *limit* IDs above or *below* *job_id*."""
+def ids_from(connection: Connection, paths: Collection[str], job_id: int, limit: int, *, below: bool) -> list[int]:
+    """Return, for each task of *paths*, *limit* IDs that start with *job_id* and lie above or *below* it."""
     parameters = {"paths": list(paths), "id": job_id, "limit": limit}
     return [pk for (ids,) in fetch(connection, IDS_BELOW_SQL if below else IDS_ABOVE_SQL, parameters) for pk in ids]
 

@@ -32,10 +32,10 @@ from django_pgqueue.db.batches import bounded_waits
 from django_pgqueue.db.controls import actions, edits
 from django_pgqueue.db.controls.rescheduling import Rescheduler
 
-from .candidates import through_indexes
 from .databases import M, QueueQuerySet, jobs_database
-from .selections import Batch, Selection, oldest_id
-from .slices import whole_table
+from .finding.actions import Batch, Selection, oldest_id
+from .finding.hints import through_indexes
+from .finding.table import whole_table
 from .task_paths import resolve_task_name, task_paths
 
 BATCH_ROWS = 1_000  # how many jobs an action changes in one transaction
@@ -89,7 +89,7 @@ class JobQuerySet(QueueQuerySet[M]):
     that another transaction has locked are counted as busy. *each_batch* is called in each batch's transaction with the
     ids of the changed jobs, so that its writes commit together with the change. *by* names the operator in the jobs'
     history. A job whose status changes before it is locked is skipped unless it still matches the filters. The
-    filters may depend on other jobs; see `selections`.
+    filters may depend on other jobs; see `finding.actions`.
     """
 
     _is_dry_run = False
@@ -340,7 +340,8 @@ class JobQuerySet(QueueQuerySet[M]):
         action = actions.requeue_with(keep_time, due_times)
         total = Changed(0, 0, 0, key_held)
         with self._counting_on_error(lambda: total.changed):
-            for batch in selection.split([(job.pk, job.status) for job in jobs]):
+            for first in range(0, len(jobs), BATCH_ROWS):
+                batch = {job.pk: job.status for job in jobs[first : first + BATCH_ROWS]}
                 total = _add(total, self._apply(action, selection, batch, each_batch, by))
         return total
 

@@ -2,7 +2,7 @@
 Find jobs by what an operator knows about them: an argument, a key, the task's name or the text of an error.
 
 The database picks the rows whose text contains every word. Each of those is then compared as a masked `Call`, so a
-search finds only what the job's page shows, and cannot confirm a secret. No index supports this; see `scans`.
+search finds only what the job's page shows, and cannot confirm a secret. No index supports this; see `finding`.
 """
 
 import re
@@ -23,13 +23,14 @@ from django_pgqueue.core.masking import MASK, leaves
 from django_pgqueue.core.states import Status
 from django_pgqueue.functions import OwnRowExpression, OwnRowSubquery
 
-from . import slices
 from .calls import CALL_COLUMNS, PREVIEW_BYTES, UNREADABLE, Call, call_of, with_json_text
-from .candidates import newest_done_jobs
-from .conditions import WithAttempt, by_ids, tasks_if_done
+from .finding import table
+from .finding.analysis import WithAttempt, analyze
+from .finding.hints import by_ids
+from .finding.lists import EVERYWHERE, NEWEST, Reach, SearchResult, scan
+from .finding.reader import newest_done_jobs
+from .finding.table import whole_table
 from .jobs import JobAttempt
-from .scans import EVERYWHERE, NEWEST, Reach, SearchResult, scan
-from .slices import whole_table
 from .task_paths import task_paths
 
 ID_PREFIX = "#"
@@ -100,12 +101,13 @@ class Search:
 
         That leaves out the done jobs of other tasks whose job key is this name, unless the newest slice has one.
         """
-        if not self.text or not self._is_task_name or tasks_if_done(jobs) is not None:
+        if not self.text or not self._is_task_name or analyze(jobs).done_tasks is not None:
             return jobs
         if (stored := newest_done_jobs(jobs.db)) is None:
             return jobs
         paths = {path for path in (*stored, *task_paths()) if path in self._paths or path.endswith(f".{self.text}")}
-        newest = whole_table(jobs).filter(slices.slice_from(jobs, None, slices.SLICE_ROWS).ids)
+        below = table.id_below_slice(jobs, table.SLICE_ROWS)
+        newest = whole_table(jobs).filter(pk__range=(-table.MAX_ID if below is None else below + 1, table.MAX_ID))
         paths.update(newest.filter(job_key=self.text).values_list("task_path", flat=True).distinct())
         return jobs.filter(Q(task_path__in=sorted(paths)) | Q(status__in=sorted({*Status.values} - {Status.DONE})))
 
@@ -113,11 +115,10 @@ class Search:
         """Return up to *limit* matches among the *jobs* within *reach*."""
         if self.is_indexed:
             return SearchResult(self._scan(jobs, limit))
-        is_continued = reach.everywhere and reach.last_id is not None
-        by_id = [] if is_continued else self._by_id(jobs)[:limit]
+        by_id = self._by_id(jobs)[:limit] if reach.continued_at is None else []
         if reach == EVERYWHERE:  # One statement may search a whole backlog, so that few candidates remain.
             jobs = self._possible_matches(jobs) if (exact := self.exact(jobs)) is None else exact
-        found = scan(jobs, None if limit is None else limit - len(by_id), reach, self._scan)
+        found = scan(jobs, None if limit is None else limit - len(by_id), reach, self._scan, are_rows_cheap=False)
         return found._replace(ids=sorted(by_id + found.ids, reverse=True))
 
     def ids_in(self, jobs: models.QuerySet, limit: int | None) -> list[int]:
@@ -142,12 +143,12 @@ class Search:
         if self._id is not None:
             rows = rows.exclude(pk=self._id)
         candidates = sorted(rows.values_list("pk", "task_path"), reverse=True)
-        table = whole_table(jobs).only("task_path", "job_key", "last_error")
+        calls = whole_table(jobs).only("task_path", "job_key", "last_error")
         for start in range(0, len(candidates), BATCH_ROWS):
             batch = candidates[start : start + BATCH_ROWS]
             found = {pk for pk, task_path in batch if task_path in self._paths}  # a path is never a secret
             if others := [pk for pk, _task_path in batch if pk not in found]:
-                loaded = with_json_text(by_ids(table, others), PREVIEW_BYTES, CALL_COLUMNS)
+                loaded = with_json_text(by_ids(calls, others), PREVIEW_BYTES, CALL_COLUMNS)
                 found.update(job.pk for job in loaded if self._matches(job))
             yield from sorted(found, reverse=True)
 

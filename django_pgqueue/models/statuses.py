@@ -19,9 +19,9 @@ from django.utils.translation import pgettext_lazy
 
 from django_pgqueue import sql
 from django_pgqueue.core.states import CancelReason, Status
-from django_pgqueue.db.base import PLANNER_SETTINGS_SQL, atomic, execute, fetch
+from django_pgqueue.db.base import PLANNER_SETTINGS_SQL, Connection, atomic, execute, fetch
 
-from .slices import has_id
+from .finding.table import has_id
 
 IS_DUE = Q(available_at__lte=Now())
 
@@ -118,10 +118,17 @@ def shown_status(job: Any, now: datetime) -> str:
 @contextmanager
 def index_scans(using: str, settings_sql: str = PLANNER_SETTINGS_SQL) -> Iterator[None]:
     """Force index scans. The planner underestimates blocked jobs, and would fetch and sort them all."""
-    with atomic(using):
-        execute(connections[using], settings_sql)
+    with undoing_settings(using) as connection:
+        execute(connection, settings_sql)
         yield
-        transaction.set_rollback(True, using)  # SET LOCAL would otherwise last for the caller's transaction
+
+
+@contextmanager
+def undoing_settings(using: str) -> Iterator[Connection]:
+    """Roll the block back, because SET LOCAL would otherwise last for the caller's transaction."""
+    with atomic(using):
+        yield connections[using]
+        transaction.set_rollback(True, using)
 
 
 def ready_ids(using: str) -> list[int]:

@@ -7,7 +7,8 @@ from django.test import Client
 from django.test.utils import CaptureQueriesContext
 
 from django_pgqueue.admin import JobAdmin, actions, changelist
-from django_pgqueue.models import Job, querysets, slices
+from django_pgqueue.models import Job, querysets
+from django_pgqueue.models.finding import table
 from tests.support.admin_pages import (
     LIST,
     actions_of,
@@ -351,7 +352,7 @@ def test_confirmed_select_across_runs_in_batches(admin, monkeypatch):
 @pytest.mark.system
 @pytest.mark.parametrize("query", ["?task=shop.tasks.rare", "?task=shop.tasks.rare&everywhere=1", "?status=failed"])
 def test_select_across_covers_all_slices_beyond_the_list(admin, monkeypatch, query):
-    monkeypatch.setattr(slices, "SLICE_ROWS", 3)
+    monkeypatch.setattr(table, "SLICE_ROWS", 3)
     monkeypatch.setattr(changelist.CappedPaginator, "limit", 4)
     ids = make_jobs(10, "cancelled")
     rare = [ids[place] for place in (0, 3, 4, 6, 7, 9)]  # at both ends of each slice

@@ -9,7 +9,8 @@ from django.db.models.functions import Now
 from django.utils import timezone
 
 from django_pgqueue.admin import JobAdmin
-from django_pgqueue.models import Job, JobQuerySet, querysets, slices
+from django_pgqueue.models import Job, JobQuerySet, querysets
+from django_pgqueue.models.finding import table
 from tests.support.admin_pages import history, messages_of, run_action
 from tests.support.app.action_tasks import latest, step, unique, variadic
 
@@ -78,7 +79,7 @@ def test_the_size_of_a_batch_makes_no_difference(admin, monkeypatch, run, name, 
         expected = run(admin, name, options), state()
         transaction.set_rollback(True)
     monkeypatch.setattr(querysets, "BATCH_ROWS", 3)
-    monkeypatch.setattr(slices, "SLICE_ROWS", 7)
+    monkeypatch.setattr(table, "SLICE_ROWS", 7)
 
     assert (run(admin, name, options), state()) == expected
     assert expected[0] and (state() == before) == (run is as_a_dry_run)
@@ -91,7 +92,7 @@ def test_a_refusal_in_one_batch_leaves_the_others_unchanged(admin, monkeypatch, 
         variadic.using(expires="1d" if number == expiring else "9d").enqueue(number)
     before = state()
     monkeypatch.setattr(querysets, "BATCH_ROWS", 3)
-    monkeypatch.setattr(slices, "SLICE_ROWS", 7)
+    monkeypatch.setattr(table, "SLICE_ROWS", 7)
 
     with nullcontext() if run is in_the_admin else pytest.raises(ValueError, match="expires at"):
         run(admin, "reschedule", {"when": "3d"})

@@ -13,7 +13,8 @@ from django.utils import timezone
 
 from django_pgqueue.admin import JobAdmin, changelist, filters
 from django_pgqueue.admin.job_pages import dead_letters
-from django_pgqueue.models import Job, slices
+from django_pgqueue.models import Job
+from django_pgqueue.models.finding import table
 from tests.support.admin_pages import (
     LIST,
     cells_of,
@@ -90,7 +91,7 @@ def test_blocked_jobs_can_be_scheduled_or_retrying(admin, pgqueue):
 
 
 def test_task_filter_survives_a_bulk_enqueue_and_a_restart(admin, monkeypatch):
-    monkeypatch.setattr(slices, "SLICE_ROWS", 3)
+    monkeypatch.setattr(table, "SLICE_ROWS", 3)
     monkeypatch.setattr(filters, "_stored_tasks", defaultdict(filters.StoredTasks))
     make_job("failed", task_path="gone.tasks.dead")
     make_jobs(5)
@@ -313,7 +314,7 @@ def test_search_by_job_key(admin, term):
 
 @pytest.mark.parametrize("query", ["queue=rare", "q=shop.tasks.rare", "queue=rare&status=scheduled"])
 def test_unindexed_search_covers_newest_slice_until_asked_for_all(admin, monkeypatch, query):
-    monkeypatch.setattr(slices, "SLICE_ROWS", 3)
+    monkeypatch.setattr(table, "SLICE_ROWS", 3)
     ids = make_jobs(10)[::-1]
     rare = [ids[place] for place in (0, 2, 3, 5, 6, 9)]  # at both ends of each slice
     Job.objects.filter(pk__in=rare).update(task_path="shop.tasks.rare", queue_name="rare", available_at=from_now(3_600))
@@ -329,7 +330,7 @@ def test_unindexed_search_covers_newest_slice_until_asked_for_all(admin, monkeyp
 
 @pytest.mark.parametrize("query", ["status=held", "status=held&queue=default", "q=%23{id}"])
 def test_indexed_search_finds_old_jobs(admin, monkeypatch, query):
-    monkeypatch.setattr(slices, "SLICE_ROWS", 3)
+    monkeypatch.setattr(table, "SLICE_ROWS", 3)
     old = make_job("held")
     make_jobs(10, "done")
 

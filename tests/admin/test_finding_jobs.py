@@ -5,7 +5,8 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from django_pgqueue.admin import filters
-from django_pgqueue.models import Job, slices
+from django_pgqueue.models import Job
+from django_pgqueue.models.finding import table
 from tests.support.admin_pages import LIST, NOON, make_job, run_action, shown_ids, text_of
 from tests.support.helpers import backend
 
@@ -64,7 +65,7 @@ def test_invalid_dates_are_explained_and_select_nothing(admin, query, error):
 
 @pytest.mark.parametrize("others", [{}, {"status": "done"}, {"queue": "default"}, {"q": "needle"}], ids=str)
 def test_a_past_day_is_listed_from_its_own_slice(admin, monkeypatch, others):
-    monkeypatch.setattr(slices, "SLICE_ROWS", 3)
+    monkeypatch.setattr(table, "SLICE_ROWS", 3)
     monkeypatch.setattr(filters, "OUT_OF_ORDER_ROWS", 0)
     days = [-1, -1, 0, 0, 1, 1, 1, 1, 1, 1, 0]  # The last job was imported.
     ids = [make_job("done", created_at=NOON + timedelta(days=each), args=["needle"]).pk for each in days]
@@ -79,7 +80,7 @@ def test_a_past_day_is_listed_from_its_own_slice(admin, monkeypatch, others):
 
 @pytest.mark.parametrize("query", ["q=needle", "queue=slow", "to=2026-03-01"])
 def test_only_a_complete_search_suggests_deletion(admin, monkeypatch, query):
-    monkeypatch.setattr(slices, "SLICE_ROWS", 1)
+    monkeypatch.setattr(table, "SLICE_ROWS", 1)
     make_job(), make_job()
 
     assert "are deleted" not in text_of(admin.get(f"{LIST}?{query}"))
@@ -107,7 +108,7 @@ def test_dates_and_periods_replace_each_other_and_keep_other_filters(admin):
 
 
 def test_dates_search_only_the_newest_jobs_until_all_are_requested(admin, monkeypatch):
-    monkeypatch.setattr(slices, "SLICE_ROWS", 2)
+    monkeypatch.setattr(table, "SLICE_ROWS", 2)
     old, *_ = (make_job(created_at=NOON + timedelta(days=days)) for days in range(4))
 
     more = admin.get(f"{LIST}?to=2026-03-01").context["cl"].partial_search()

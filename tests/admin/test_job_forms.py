@@ -12,8 +12,9 @@ from django.utils import timezone
 
 from django_pgqueue.admin import JobAdmin, jobs
 from django_pgqueue.core.masking import MASK, unmask
-from django_pgqueue.models import Job, JobQuerySet, slices
+from django_pgqueue.models import Job, JobQuerySet
 from django_pgqueue.models.calls import call_of
+from django_pgqueue.models.finding import table
 from tests.support.admin_pages import (
     LIST,
     NOON,
@@ -156,7 +157,7 @@ def test_bulk_requeue_applies_each_field_and_records_the_operator(admin):
 
 
 def test_limit_applies_to_all_slices_together(admin, monkeypatch):
-    monkeypatch.setattr(slices, "SLICE_ROWS", 2)
+    monkeypatch.setattr(table, "SLICE_ROWS", 2)
     make_jobs(7, "cancelled")
     query = "?task=tests.support.app.tasks.add"
 
@@ -168,7 +169,7 @@ def test_limit_applies_to_all_slices_together(admin, monkeypatch):
 
 
 def test_action_on_all_matches_of_a_search_covers_older_jobs_and_no_secrets(admin, monkeypatch):
-    monkeypatch.setattr(slices, "SLICE_ROWS", 2)
+    monkeypatch.setattr(table, "SLICE_ROWS", 2)
     wanted = [make_job(args=["acme"]).pk for _ in range(5)]
     make_job(kwargs={"password": "acme"})
 

@@ -7,7 +7,8 @@ from html import unescape
 import pytest
 
 from django_pgqueue.admin import JobAdmin, changelist
-from django_pgqueue.models import Job, slices
+from django_pgqueue.models import Job
+from django_pgqueue.models.finding import table
 from tests.support.admin_pages import LIST, NOON, make_job, make_jobs, messages_of, run_action, shown_ids, text_of
 from tests.support.app.tasks import nothing
 from tests.support.forms import submit_form
@@ -20,7 +21,7 @@ both_searches = pytest.mark.parametrize("query", ["?q=needle", "?queue=slow"])
 @pytest.fixture
 def matches(monkeypatch):
     """Two matches in each of three slices, newest first. Every search runs out of time after one slice."""
-    monkeypatch.setattr(slices, "SLICE_ROWS", 3)
+    monkeypatch.setattr(table, "SLICE_ROWS", 3)
     monkeypatch.setattr(changelist, "SEARCH_SECONDS", 0.0)
     ids = [make_job("held", created_at=NOON + timedelta(days=day)).pk for day in range(9)][::-1]
     del ids[1::3]
@@ -120,7 +121,7 @@ def test_a_confirmation_does_not_read_old_done_jobs_only_to_count_them(admin, ma
 
 
 def test_a_tasks_name_also_finds_its_former_module_and_that_job_key(admin, monkeypatch):
-    monkeypatch.setattr(slices, "SLICE_ROWS", 2)
+    monkeypatch.setattr(table, "SLICE_ROWS", 2)
     old = [make_job("done", task_path=path) for path in (nothing.module_path, "moved.nothing")]
     old.append(make_job("failed", task_path="shop.other", job_key="nothing"))
     make_jobs(3, "done")

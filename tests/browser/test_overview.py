@@ -9,7 +9,8 @@ from django.utils import timezone
 
 from django_pgqueue.admin.overview.page import Overview
 from django_pgqueue.db.controls.paused_queues import BY_OUTAGE
-from django_pgqueue.models import Job, Pause, Worker, slices
+from django_pgqueue.models import Job, Pause, Worker
+from django_pgqueue.models.finding import table
 from tests.support import busy_site
 from tests.support.admin_pages import LIST, make_attempt, make_job, make_jobs, page_of
 from tests.support.helpers import row, wait_until
@@ -146,7 +147,7 @@ def test_pages_fit_phone_and_have_no_axe_violations(visit, screenshot, color_sch
 
 @pytest.mark.parametrize("options", [{}, {"viewport": PHONE, "color_scheme": "dark"}], ids=["wide", "phone"])
 def test_outage_notice_and_full_search_link(visit, monkeypatch, options):
-    monkeypatch.setattr(slices, "SLICE_ROWS", 2)
+    monkeypatch.setattr(table, "SLICE_ROWS", 2)
     make_job(task_path="shop.tasks.rare", queue_name="messages")
     make_jobs(3)
     reason = "The broker at amqp://shop:**@rabbit.example.org:5672// cannot be reached: ConnectionRefusedError"

@@ -7,7 +7,8 @@ import pytest
 
 from django_pgqueue.management.subcommands import filters, listing
 from django_pgqueue.management.subcommands.actions import JOB_ACTIONS
-from django_pgqueue.models import Job, slices
+from django_pgqueue.models import Job
+from django_pgqueue.models.finding import table
 from tests.support.admin_pages import make_attempt, make_job
 from tests.support.app.tasks import add
 from tests.support.commands import subcommand_parsers
@@ -82,7 +83,7 @@ def test_a_job_has_to_match_one_of_several_values(pgqueue, flag, column, values)
 
 
 def test_a_search_reaches_jobs_of_any_age(pgqueue, monkeypatch):
-    monkeypatch.setattr(slices, "SLICE_ROWS", 2)
+    monkeypatch.setattr(table, "SLICE_ROWS", 2)
     for number in range(12):
         make_job(args=[number % 3, 9])
 

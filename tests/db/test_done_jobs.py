@@ -20,18 +20,20 @@ def done():
     return ids
 
 
-def test_only_the_tasks_done_jobs_beyond_an_id_are_read(done):
+def test_only_the_tasks_done_jobs_from_an_id_are_read(done):
     first, middle, last = done["b"]
 
-    assert done_jobs.ids_beyond(connection, ["b"], first, 9, below=False) == [middle, last]
-    assert done_jobs.ids_beyond(connection, ["b"], last, 9, below=True) == [middle, first]
+    assert done_jobs.ids_from(connection, ["b"], first + 1, 9, below=False) == [middle, last]
+    assert done_jobs.ids_from(connection, ["b"], last - 1, 9, below=True) == [middle, first]
+    assert done_jobs.ids_from(connection, ["b"], last, 9, below=False) == [last]
+    assert done_jobs.ids_from(connection, ["b"], first, 9, below=True) == [first]
 
 
 def test_each_task_has_its_own_limit(done):
     middle = done["b"][1]
 
-    assert done_jobs.ids_beyond(connection, ["a", "c"], middle, 1, below=False) == [done["a"][2], done["c"][1]]
-    assert done_jobs.ids_beyond(connection, ["a", "c"], middle, 1, below=True) == [done["a"][1], done["c"][0]]
+    assert done_jobs.ids_from(connection, ["a", "c"], middle, 1, below=False) == [done["a"][2], done["c"][1]]
+    assert done_jobs.ids_from(connection, ["a", "c"], middle, 1, below=True) == [done["a"][1], done["c"][0]]
 
 
 def test_the_newest_done_job_of_each_task_is_found(done):
@@ -50,8 +52,8 @@ def test_the_newest_done_job_of_each_task_is_found(done):
     ids=["missing", "being built", "in another schema"],
 )
 def test_an_index_that_cannot_be_used_does_not_count(statement):
-    assert done_jobs.is_indexed(connection)
+    assert done_jobs.INDEX in done_jobs.indexes(connection)
 
     run_sql(statement)
 
-    assert not done_jobs.is_indexed(connection)
+    assert done_jobs.INDEX not in done_jobs.indexes(connection)

@@ -10,7 +10,8 @@ from django.test.utils import CaptureQueriesContext
 
 from django_pgqueue.admin import changelist, filters
 from django_pgqueue.db import pruning
-from django_pgqueue.models import Job, candidates, conditions, pauses, querysets, scans, slices
+from django_pgqueue.models import Job, pauses, querysets
+from django_pgqueue.models.finding import hints, lists, reader, table
 from django_pgqueue.models.statuses import index_scans
 from tests.commands.conftest import pgqueue  # noqa: F401
 from tests.support.admin_pages import LIST, make_attempt, make_job, messages_of, run_action, shown_ids, text_of
@@ -69,10 +70,10 @@ def history(request, django_db_setup, django_db_blocker):
 
 @pytest.fixture(autouse=True)
 def _small_slices(history, monkeypatch):
-    monkeypatch.setattr(slices, "SLICE_ROWS", 500)
+    monkeypatch.setattr(table, "SLICE_ROWS", 500)
     # The menu of tasks has a sample of fixed size. Without statistics, the planner scans a small table for it.
     monkeypatch.setattr(filters.StoredTasks, "refresh", lambda *arguments: frozenset())
-    monkeypatch.setattr(scans, "STEP_ROWS", 100)
+    monkeypatch.setattr(lists, "STEP_ROWS", 100)
     monkeypatch.setattr(pauses, "RECENT_JOBS", 100)
     monkeypatch.setattr(changelist, "COUNTED_ROWS", 100)
     monkeypatch.setattr(changelist, "NEWEST_ROWS", 100)
@@ -186,7 +187,7 @@ def test_an_action_on_all_matching_jobs_reads_no_other_done_jobs(admin):
 
 
 def test_a_queryset_action_only_counts_done_jobs(monkeypatch):
-    monkeypatch.setattr(slices, "SLICE_ROWS", 5_000)
+    monkeypatch.setattr(table, "SLICE_ROWS", 5_000)
     monkeypatch.setattr(querysets, "BATCH_ROWS", 100)
     for jobs in (Job.objects.all(), *(Job.objects.filter(task_path=path) for path in (FREQUENT, MONDAY, RARE))):
         total, held = jobs.count(), jobs.filter(status="held").count()
@@ -207,7 +208,7 @@ def test_statements_by_id_do_not_read_the_index_of_done_jobs():
 
 @pytest.mark.parametrize("kept_ids", [500, 100_000])
 def test_a_large_backlog_is_read_only_a_few_times(pgqueue, monkeypatch, kept_ids):  # noqa: F811
-    monkeypatch.setattr(candidates, "MAX_KEPT_IDS", kept_ids)
+    monkeypatch.setattr(reader, "MAX_KEPT_IDS", kept_ids)
     monkeypatch.setattr(querysets, "BATCH_ROWS", 100)
     fill(4_000, "pending")
 
@@ -269,7 +270,7 @@ def test_a_task_whose_jobs_are_spread_out_is_searched_without_the_others(pgqueue
 
 
 def test_a_frequent_task_with_a_rare_filter_is_listed_in_few_statements(pgqueue, monkeypatch):  # noqa: F811
-    monkeypatch.setattr(slices, "SLICE_ROWS", 5_000)
+    monkeypatch.setattr(table, "SLICE_ROWS", 5_000)
     frequent = Job.objects.filter(task_path=FREQUENT, status="done").order_by("-pk").values_list("pk", flat=True)
     ids = [frequent[index] for index in (0, 20, 5_020, 5_021, 30_000)]
     Job.objects.filter(pk__in=ids).update(queue_name="email")
@@ -282,7 +283,7 @@ def test_a_frequent_task_with_a_rare_filter_is_listed_in_few_statements(pgqueue,
 
 @pytest.mark.parametrize(("status", "action"), [("pending", "hold"), ("failed", "discard")])
 def test_many_other_jobs_in_a_status_slow_neither_its_list_nor_a_search(pgqueue, monkeypatch, status, action):  # noqa: F811
-    monkeypatch.setattr(candidates, "MAX_KEPT_IDS", 500)
+    monkeypatch.setattr(reader, "MAX_KEPT_IDS", 500)
     fill(4_000, status)
 
     with reading_at_most(3_000):
@@ -296,6 +297,6 @@ def test_a_list_of_ids_is_not_compared_with_each_job_of_a_new_backlog(status):
     fill(2_000, status)
     ids = list(Job.objects.order_by("-pk").values_list("pk", flat=True)[:2_000])
 
-    plan = conditions.by_ids(Job.objects.filter(status=status), ids).explain()
+    plan = hints.by_ids(Job.objects.filter(status=status), ids).explain()
 
     assert "Index Cond: (id = ANY" in plan and "Join" not in plan and "Loop" not in plan

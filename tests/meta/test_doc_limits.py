@@ -23,7 +23,8 @@ from django_pgqueue.execution.connections import connection_limit
 from django_pgqueue.management.commands.runworker import GRACE_SECONDS, RELOAD_GRACE_SECONDS
 from django_pgqueue.messaging import broker, publishing
 from django_pgqueue.migrations import _locking
-from django_pgqueue.models import calls, search, slices
+from django_pgqueue.models import calls, search
+from django_pgqueue.models.finding import table
 from django_pgqueue.worker import quarantine
 from django_pgqueue.worker.child import lifecycle
 from django_pgqueue.worker.child.startup import imports
@@ -87,7 +88,7 @@ VALUES = [
     [consumed_messages.KEPT_SECONDS / 86_400],
     # Admin and commands
     [search.MAX_SEARCH_CHARS],
-    [slices.SLICE_ROWS],
+    [table.SLICE_ROWS],
     [calls.PREVIEW_BYTES],
     [admin_jobs.MAX_CHANGED_MATCHES],
     [blocked_jobs.LISTED_GROUPS],

@@ -2,8 +2,9 @@
 
 import pytest
 
-from django_pgqueue.models import Job, search, slices
-from django_pgqueue.models.scans import EVERYWHERE
+from django_pgqueue.models import Job, search
+from django_pgqueue.models.finding import table
+from django_pgqueue.models.finding.lists import EVERYWHERE
 from django_pgqueue.models.search import Search
 from tests.support.admin_pages import make_job, unsaved_job
 from tests.support.helpers import run_sql
@@ -97,7 +98,7 @@ def test_unreadable_row_does_not_stop_a_search(find):
 
 
 def test_search_covers_the_newest_slice_until_asked_for_all(monkeypatch):
-    monkeypatch.setattr(slices, "SLICE_ROWS", 3)
+    monkeypatch.setattr(table, "SLICE_ROWS", 3)
     monkeypatch.setattr(search, "BATCH_ROWS", 2)
     ids = [make_job(args=["x1"]).pk for _ in range(7)][::-1]
     jobs, query = Job.objects.all(), Search("x1")

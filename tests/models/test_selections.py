@@ -7,7 +7,8 @@ from django.db.models.expressions import RawSQL
 from django.db.models.functions import Now, RowNumber
 
 from django_pgqueue.admin import JobAdmin
-from django_pgqueue.models import Job, JobQuerySet, querysets, selections, slices
+from django_pgqueue.models import Job, JobQuerySet, querysets
+from django_pgqueue.models.finding import actions, table
 from tests.support.admin_pages import run_action
 from tests.support.app.action_tasks import crawl, latest, variadic
 from tests.support.helpers import backend, claim_jobs
@@ -63,7 +64,7 @@ OTHER_SHAPES = {
 @pytest.fixture(autouse=True)
 def _small_batches(monkeypatch):
     monkeypatch.setattr(querysets, "BATCH_ROWS", 2)
-    monkeypatch.setattr(slices, "SLICE_ROWS", 2)
+    monkeypatch.setattr(table, "SLICE_ROWS", 2)
 
 
 def jobs_for(name):
@@ -116,7 +117,7 @@ def test_jobs_in_other_statuses_are_counted_but_not_read():
     Job.objects.exclude(pk=first + 1).update(status="held")
     jobs = SHAPES["window"](Job.objects.all())
 
-    assert list(selections.Selection(jobs, 9, ["held"]).batches(only_applicable=False)) == [
+    assert list(actions.Selection(jobs, 9, ["held"]).batches(only_applicable=False)) == [
         {first: "held", first + 2: "held"}
     ]
     assert jobs.unhold() == (2, 0, 1, 0, 0)
@@ -160,7 +161,7 @@ def test_our_own_filters_are_read_in_batches(admin, query):
 
     changelist = admin.get(f"/admin/django_pgqueue/job/?{query.format(job_id)}").context["cl"]
 
-    assert selections.depends_only_on_own_row(changelist.queryset.filter(metadata__batch="march"))
+    assert actions.analyze(changelist.queryset.filter(metadata__batch="march")).depends_only_on_own_row
 
 
 @pytest.mark.parametrize(

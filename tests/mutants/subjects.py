@@ -44,7 +44,7 @@ TESTS = {
     "db/monitoring/commits.py": ("db/test_commit_waits.py",),
     "db/pruning.py": _PRUNING,
     "sql/pruning_1.sql": _PRUNING,
-    "db/done_jobs.py": ("db/test_done_jobs.py", "models/test_candidates.py"),
+    "db/done_jobs.py": ("db/test_done_jobs.py", "models/test_finding.py"),
     "db/expiry.py": _EXPIRY,
     "sql/expiry_1.sql": _EXPIRY,
     "db/effects.py": ("db/test_effects.py", "api/test_effects.py", "db/test_fence.py"),

@@ -21,9 +21,9 @@ from django_pgqueue.db.controls import actions
 from django_pgqueue.models import Job
 from django_pgqueue.models.calls import calls_by_id, describe_doubt, describe_edited_time
 from django_pgqueue.models.dependencies import failed_dependencies_of
+from django_pgqueue.models.finding.actions import oldest_id
 from django_pgqueue.models.pauses import missed_jobs_warning
 from django_pgqueue.models.querysets import Changed, JobQuerySet, reschedule_and_count, times_to_keep
-from django_pgqueue.models.selections import oldest_id
 
 from ..arguments import Merge, add_option, as_list, check_queues, parsed_by
 from . import filters

@@ -18,12 +18,12 @@ from django_pgqueue.core.parsing import did_you_mean, parse_queue_names, parse_s
 from django_pgqueue.core.states import Status
 from django_pgqueue.db.scan import scan_queues
 from django_pgqueue.models import Job
-from django_pgqueue.models.candidates import newest_done_jobs, not_done
-from django_pgqueue.models.conditions import by_ids
+from django_pgqueue.models.finding.hints import by_ids, not_done
+from django_pgqueue.models.finding.lists import EVERYWHERE, newest_ids
+from django_pgqueue.models.finding.reader import newest_done_jobs
+from django_pgqueue.models.finding.table import has_id, whole_table
 from django_pgqueue.models.querysets import JobQuerySet
-from django_pgqueue.models.scans import EVERYWHERE, newest_ids
 from django_pgqueue.models.search import Search, with_last_error
-from django_pgqueue.models.slices import has_id, whole_table
 from django_pgqueue.models.statuses import STATES, in_any, index_ranges, index_scans
 from django_pgqueue.models.task_paths import resolve_task_name, task_hint, task_paths
 

@@ -14,8 +14,8 @@ from django_pgqueue.core.states import STATUS_TIME_FIELDS, Status
 from django_pgqueue.db.base import atomic, execute, is_outside_transaction
 from django_pgqueue.models import Job
 from django_pgqueue.models.calls import CALL_COLUMNS, PREVIEW_BYTES, UNREADABLE, call_of, stored_json, with_json_text
-from django_pgqueue.models.conditions import by_ids
-from django_pgqueue.models.scans import newest_ids
+from django_pgqueue.models.finding.hints import by_ids
+from django_pgqueue.models.finding.lists import newest_ids
 from django_pgqueue.models.statuses import shown_status
 
 from ..arguments import add_option, parsed_by

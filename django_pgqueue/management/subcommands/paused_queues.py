@@ -12,9 +12,9 @@ from django_pgqueue.core.parsing import did_you_mean, parse_delay
 from django_pgqueue.core.states import Status
 from django_pgqueue.core.text import manage_command
 from django_pgqueue.db.controls import paused_queues, paused_tasks
+from django_pgqueue.models.finding.lists import newest_ids
+from django_pgqueue.models.finding.table import whole_table
 from django_pgqueue.models.pauses import path_to_pause
-from django_pgqueue.models.scans import newest_ids
-from django_pgqueue.models.slices import whole_table
 from django_pgqueue.registry import name_of
 
 from ..arguments import add_option, check_queues, parsed_by

@@ -11,8 +11,8 @@ from django_pgqueue.core.text import manage_command
 from django_pgqueue.db.controls.actions import CANCEL
 from django_pgqueue.functions import ClockTimestamp
 from django_pgqueue.models import DeferredCall, Job, JobQuerySet, Schedule
-from django_pgqueue.models.candidates import through_indexes
-from django_pgqueue.models.selections import oldest_id
+from django_pgqueue.models.finding.actions import oldest_id
+from django_pgqueue.models.finding.hints import through_indexes
 
 from .base import Invocation, add_dry_run, add_operator, add_subcommand
 

@@ -9,9 +9,10 @@ from django.db.models import F, Q
 
 from django_pgqueue.core.states import Status
 from django_pgqueue.db import done_jobs
-from django_pgqueue.models import Job, JobAttempt, candidates, conditions, querysets, scans, slices
+from django_pgqueue.models import Job, JobAttempt, querysets
+from django_pgqueue.models.finding import analysis, hints, lists, reader, strategies, table
+from django_pgqueue.models.finding.table import has_id
 from django_pgqueue.models.search import with_last_error
-from django_pgqueue.models.slices import has_id
 from tests.support.admin_pages import NOON, make_job, make_jobs, new_attempt, unsaved_job
 from tests.support.helpers import run_sql
 
@@ -23,9 +24,14 @@ PATHS = ["shop.a", "shop.a2", "shop.b", "shop.B"]
 @pytest.fixture(autouse=True)
 def _small_steps(monkeypatch):
     monkeypatch.setattr(querysets, "BATCH_ROWS", 3)
-    monkeypatch.setattr(slices, "SLICE_ROWS", 7)
-    monkeypatch.setattr(scans, "STEP_ROWS", 5)
-    monkeypatch.setattr(candidates, "MAX_KEPT_IDS", 8)
+    monkeypatch.setattr(table, "SLICE_ROWS", 7)
+    monkeypatch.setattr(lists, "STEP_ROWS", 5)
+    monkeypatch.setattr(reader, "MAX_KEPT_IDS", 8)
+
+
+def candidates(jobs):
+    analyzed = analysis.analyze(jobs)
+    return reader.Reader(analyzed, strategies.choose(analyzed)).candidates(0, 9).candidates
 
 
 def random_jobs(random):
@@ -81,9 +87,9 @@ def test_any_filter_selects_the_same_jobs(seed):
         held, changed = sorted(pk for pk in expected if expected[pk] == "held"), []
         limit = random.choice([1, 4, 100])
 
-        assert scans.newest_ids(jobs, limit) == [*expected][:limit]
-        assert scans.scan(jobs, None, scans.EVERYWHERE).ids == [*expected]
-        with candidates.through_indexes(jobs) as indexed:
+        assert lists.newest_ids(jobs, limit) == [*expected][:limit]
+        assert lists.scan(jobs, None, lists.EVERYWHERE).ids == [*expected]
+        with hints.through_indexes(jobs) as indexed:
             assert indexed.count() == len(expected)
         assert jobs.dry_run().run_again().changed == [*expected.values()].count("done")
         with transaction.atomic():
@@ -96,15 +102,15 @@ def test_any_filter_selects_the_same_jobs(seed):
 
 
 def test_a_job_that_finishes_between_two_indexes_is_found_once(monkeypatch):
-    job, read = make_job(), done_jobs.ids_beyond
+    job, read = make_job(), done_jobs.ids_from
 
     def finish_first(*arguments, **options):
         Job.objects.update(status="done", finished_at=NOON)
         return read(*arguments, **options)
 
-    monkeypatch.setattr(done_jobs, "ids_beyond", finish_first)
+    monkeypatch.setattr(done_jobs, "ids_from", finish_first)
 
-    assert candidates.Candidates.of(Job.objects.filter(task_path=job.task_path)).after(None, 9) == [job.pk]
+    assert candidates(Job.objects.filter(task_path=job.task_path)) == [job.pk]
 
 
 @pytest.mark.parametrize("status", [{}, {"status": "held"}])
@@ -152,11 +158,28 @@ def test_cancelling_a_statement_still_stops_the_action(timeout):
         Job.objects.filter(status="held").unhold()
 
 
-def test_a_job_is_found_by_its_key_without_reading_the_backlog():
-    reminder = Job.objects.filter(task_path="shop.a", job_key="booking:1")
-
-    assert candidates.Candidates.of(reminder.filter(status__in=["pending", "held"])) is None
-    assert candidates.Candidates.of(reminder) is not None
+@pytest.mark.parametrize(
+    ("select", "options", "expected"),
+    [
+        (lambda jobs: jobs.filter(has_id([1]), status="held"), {}, "ID_LIST"),
+        (lambda jobs: jobs.filter(pk=7, status="pending"), {}, "ID"),
+        (lambda jobs: jobs.filter(task_path="shop.a", job_key="a", status__in=["pending", "held"]), {}, "KEY"),
+        (lambda jobs: jobs.filter(lane="a", status__in=["pending", "blocked"]), {}, "KEY"),
+        (lambda jobs: jobs.filter(lane="a", status__in=["pending", "held"]), {}, "STATUS"),
+        (lambda jobs: jobs.filter(job_key="a", status="pending"), {}, "STATUS"),
+        (lambda jobs: jobs.exclude(status="done"), {}, "STATUS"),
+        (lambda jobs: with_last_error(jobs.filter(status="failed"), "error_class", "Error"), {}, "STATUS"),
+        (lambda jobs: with_last_error(jobs.filter(task_path="shop.a"), "error_class", "Error"), {}, "ERROR"),
+        (lambda jobs: jobs.filter(task_path="shop.a", job_key="a"), {}, "TASK"),
+        (lambda jobs: jobs.filter(task_path="shop.a"), {"only_newest": True}, "TASK"),
+        (lambda jobs: jobs.filter(task_path__in=[f"shop.t{n}" for n in range(50)]), {}, "TASK"),
+        (lambda jobs: jobs.filter(task_path__in=[f"shop.t{n}" for n in range(51)]), {}, "TABLE"),
+        (lambda jobs: jobs.filter(status="pending"), {"only_newest": True}, "TABLE"),
+        (lambda jobs: jobs.filter(queue_name="email"), {}, "TABLE"),
+    ],
+)
+def test_the_filters_decide_the_strategy(select, options, expected):
+    assert strategies.choose(analysis.analyze(select(Job.objects.all())), **options).name == expected
 
 
 def test_a_filter_on_a_related_row_says_nothing_about_the_job():
@@ -164,18 +187,14 @@ def test_a_filter_on_a_related_row_says_nothing_about_the_job():
     new_attempt(job, id=job.pk + 100).save()
     jobs = Job.objects.filter(status="failed", failed_attempts__id__gte=job.pk + 100)
 
-    assert scans.newest_ids(jobs, 9) == [job.pk]
-
-
-def test_a_job_is_found_by_its_id_without_reading_the_backlog():
-    assert candidates.Candidates.of(Job.objects.filter(pk=7, status="pending")) is None
+    assert lists.newest_ids(jobs, 9) == [job.pk]
 
 
 def test_unfinished_jobs_are_found_without_reading_the_done_ones():
     make_job("done")
     waiting = make_job()
 
-    assert candidates.Candidates.of(Job.objects.filter(finished_at=None)).after(None, 9) == [waiting.pk]
+    assert candidates(Job.objects.filter(finished_at=None)) == [waiting.pk]
 
 
 def test_the_planner_cannot_use_the_index_of_a_hidden_status():
@@ -183,7 +202,7 @@ def test_the_planner_cannot_use_the_index_of_a_hidden_status():
     run_sql("SET LOCAL enable_seqscan = off")
 
     assert "pgqueue_job_done" in jobs.explain()
-    assert "pgqueue_job_done" not in conditions.without_status_indexes(jobs).explain()
+    assert "pgqueue_job_done" not in analysis.without_status_indexes(jobs).explain()
 
 
 def test_a_filtered_query_can_be_pickled():
