@@ -127,9 +127,9 @@ def test_the_buttons_for_all_matching_jobs_fit_a_phone(visit):
 
 
 def test_the_time_of_a_running_job_stays_on_one_line(visit):
-    make_worker("web:1:a")
+    make_worker("web-1")
     started = timezone.now() - timedelta(seconds=46)
-    make_job("running", task_path="shop.synchronize_subscriptions", claimed_by="web:1:a/1", claimed_at=started)
+    make_job("running", task_path="shop.synchronize_subscriptions", claimed_by="web-1:7:1", claimed_at=started)
     page = visit()
     page.goto(MAIN_PAGES["Overview"])
     time = page.locator(".pgqueue-workers .pgqueue-note")
