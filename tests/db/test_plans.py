@@ -12,6 +12,7 @@ import re
 import psycopg
 import pytest
 
+from django_pgqueue.admin.job_pages import dead_letters
 from django_pgqueue.db import child_sessions, effects, expiry, leases, pruning
 from django_pgqueue.db import claim as claiming
 from django_pgqueue.db import enqueue as enqueueing
@@ -22,7 +23,7 @@ from django_pgqueue.db.controls import actions, edits, paused_tasks, reschedulin
 from django_pgqueue.db.job_columns import OPTIONAL
 from django_pgqueue.db.limits import admission, blocked_jobs, overrides, repair
 from django_pgqueue.db.limits import state as lane_state
-from django_pgqueue.db.monitoring import backlog, waiting_jobs
+from django_pgqueue.db.monitoring import backlog, statistics, waiting_jobs
 from tests.support.helpers import new_job, sql, worker_session
 from tests.support.plans import EXPLAIN, Plan, copy_tables, fill
 
@@ -31,7 +32,7 @@ pytestmark = [pytest.mark.system, pytest.mark.django_db]
 PENDING, RUNNING, PRIMARY_KEY = "pgqueue_job_pending", "pgqueue_job_running", "django_pgqueue_job_pkey"
 JOB_KEY = "pgqueue_job_key"
 LANE, LINE, OFF_LINE = "pgqueue_job_lane", "pgqueue_job_line", "pgqueue_job_off_line"
-EXPRESS = "pgqueue_job_express"
+EXPRESS, DEAD = "pgqueue_job_express", "pgqueue_job_dead"
 ATTEMPTS = "pgqueue_attempt_claim"
 JOINS = {"Nested Loop", "Hash Join", "Merge Join"}
 
@@ -459,7 +460,7 @@ def test_wait_reason_uses_the_group_index(lines):
     place = {"lane": "order:3", "priority": 0, "id": 2**62, "limit": blocked_jobs.COUNTED_JOBS}
     check(lines, blocked_jobs.AHEAD_SQL, place, job=[LANE], buffers=700)
     stalled = {"longer_than": 3_600.0, "groups": 5, "limit": 5}
-    allowed = {LANE, PRIMARY_KEY, "pgqueue_job_key"}
+    allowed = {LANE, LINE, OFF_LINE, PRIMARY_KEY, JOB_KEY}
     for statement, parameters in (
         (blocked_jobs.HOLDER_SQL, {"lane": "order:3"}),
         (blocked_jobs.STALLED_SQL, stalled),
@@ -616,6 +617,14 @@ def test_held_and_cancelled_jobs_are_listed_by_index(table, status):
     newest = f"SELECT id FROM django_pgqueue_job WHERE status = '{status}' ORDER BY id DESC LIMIT 10000"
     # Actions that other tests rolled back have left dead entries in this index.
     check(table, newest, {}, job=["pgqueue_job_aside"], buffers=20_000)
+
+
+def test_a_flood_of_dead_letters_is_searched_through_their_index(table):
+    check(table, statistics.DEAD_LETTERS_SQL, {"limit": 500}, job=[DEAD], buffers=600, sort=True)
+    parameters = {"scanned": 50, "older": 500, "groups": 10, "unknown": "unknown"}
+    check(
+        table, dead_letters.GROUPS_SQL, parameters, job=[DEAD], attempts=[ATTEMPTS], buffers=1_200, sort=True, join=True
+    )
 
 
 def test_overdue_maintenance_is_found_by_index(table):

@@ -80,6 +80,9 @@ SELECT count(*)
 #
 # The index is read backwards, one row per group, because a group's pending and running jobs sort last. For most groups,
 # that row is a recent job, so they aren't stalled. Only the others are searched for the job that uses their capacity.
+#
+# That index has no times, so the search for the waiting job may pass all jobs that are scheduled for later. It runs
+# only if the group is stalled, which the indexes of blocked jobs can tell without reading those.
 STALLED_SQL = f"""
 WITH RECURSIVE lane AS (
     (
@@ -100,10 +103,10 @@ WITH RECURSIVE lane AS (
              LIMIT 1
          ) AS previous
      WHERE place < %(groups)s
+), overdue AS (
+    SELECT clock_timestamp() - make_interval(secs => %(longer_than)s::float8)
 ), suspect AS (
-    SELECT name
-      FROM lane
-     WHERE status = 'blocked' OR since < (SELECT clock_timestamp() - make_interval(secs => %(longer_than)s::float8))
+    SELECT name FROM lane WHERE status = 'blocked' OR since < (TABLE overdue)
 )
 (
 SELECT name, waiting.id, waiting.queue_name, COALESCE(dead.job_id, holder.id),
@@ -137,9 +140,33 @@ SELECT name, waiting.id, waiting.queue_name, COALESCE(dead.job_id, holder.id),
         SELECT id, queue_name
           FROM django_pgqueue_job AS job
          WHERE (holder.seconds > %(longer_than)s::float8 OR holder.seconds IS NULL)
+           AND EXISTS (
+                   (
+                       SELECT FROM django_pgqueue_job
+                        WHERE COALESCE(lane, '') = name AND status = 'blocked' AND lane_state IS NULL
+                          AND available_at < (TABLE overdue)
+                        ORDER BY queue_name
+                        LIMIT 1
+                   )
+                   UNION ALL
+                   (
+                       SELECT FROM django_pgqueue_job
+                        WHERE COALESCE(lane, '') = name AND status = 'blocked' AND lane_state IN ('first', 'scheduled')
+                          AND available_at < (TABLE overdue)
+                        LIMIT 1
+                   )
+               )
+           AND NOT EXISTS (
+                   SELECT FROM django_pgqueue_lanecall AS call
+                    WHERE call.lane = name AND is_start AND due_at > clock_timestamp()
+               )
+           AND NOT EXISTS (
+                   SELECT FROM django_pgqueue_lanecall AS call
+                    WHERE call.lane = name AND {IS_OVERRIDE} AND max_running = 0
+               )
            AND job.lane = name
            AND status = 'blocked'
-           AND available_at < clock_timestamp() - make_interval(secs => %(longer_than)s::float8)
+           AND available_at < (TABLE overdue)
          ORDER BY priority * -1, id
          LIMIT 1
      ) AS waiting
@@ -149,13 +176,6 @@ SELECT name, waiting.id, waiting.queue_name, COALESCE(dead.job_id, holder.id),
          WHERE call.lane = name AND {KEEPS_CAPACITY} AND due_at > '{FAR_FUTURE}'
          LIMIT 1
      ) AS dead ON true
- WHERE NOT EXISTS (
-           SELECT FROM django_pgqueue_lanecall AS call
-            WHERE call.lane = name AND is_start AND due_at > clock_timestamp()
-       )
-   AND NOT EXISTS (
-           SELECT FROM django_pgqueue_lanecall AS call WHERE call.lane = name AND {IS_OVERRIDE} AND max_running = 0
-       )
  LIMIT %(limit)s
 )
 UNION ALL

@@ -1,0 +1,44 @@
+"""The search for stalled groups finds every overdue job, without reading those that are scheduled for later."""
+
+import pytest
+from django.db import connection
+
+from django_pgqueue.db.base import PLANNER_SETTINGS_SQL
+from django_pgqueue.db.limits import blocked_jobs
+from django_pgqueue.overrides import override_limit
+from tests.support.helpers import run_sql
+from tests.support.limits import RATE, add_start, enqueue_in, member
+from tests.support.plans import EXPLAIN, Plan
+from tests.support.rows import HOUR, ago, from_now
+
+pytestmark = pytest.mark.django_db
+
+
+def waiting_ids():
+    return [group.waiting_id for group in blocked_jobs.stalled_groups(connection, 60)[0]]
+
+
+@pytest.mark.parametrize("lane_state", [None, "first", "scheduled"])
+@pytest.mark.parametrize("seconds", [1, HOUR])
+def test_a_group_is_stalled_only_with_an_overdue_job(lane_state, seconds):
+    enqueue_in([RATE], run_after=from_now(HOUR))
+    job_id = member(RATE, lane_state=lane_state, available_at=ago(seconds))
+
+    assert waiting_ids() == ([job_id] if seconds == HOUR else [])
+
+
+@pytest.mark.parametrize("state", ["idle", "has a due job", "is at its rate", "is paused"])
+def test_the_scheduled_jobs_of_a_group_that_is_not_stalled_are_not_read(state):
+    enqueue_in([RATE] * 200, run_after=from_now(HOUR))
+    if state != "idle":
+        member(RATE, available_at=ago(1 if state == "has a due job" else HOUR))
+    if state == "is at its rate":
+        add_start(RATE)
+    if state == "is paused":
+        override_limit(RATE.name, max_running=0)
+    run_sql(PLANNER_SETTINGS_SQL)
+
+    [(explained,)] = run_sql(EXPLAIN + blocked_jobs.STALLED_SQL, {"longer_than": 60, "groups": 5, "limit": 5})
+
+    assert waiting_ids() == []
+    assert sum(node.get("Rows Removed by Filter", 0) for node in Plan(explained).nodes) < 10
