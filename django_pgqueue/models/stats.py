@@ -14,7 +14,7 @@ from datetime import datetime
 from typing import Any, NamedTuple
 
 from django_pgqueue.core.counters import Counts, Histogram, Row, rows_by_time
-from django_pgqueue.core.formatting import HOUR, MINUTE, capped
+from django_pgqueue.core.formatting import HOUR, MINUTE, add_counts, capped
 from django_pgqueue.core.formatting import AtLeast as AtLeast
 from django_pgqueue.db.base import Connection
 from django_pgqueue.db.monitoring import statistics
@@ -170,7 +170,7 @@ def read_tasks(connection: Connection, hours: int, parts: int = 12) -> list[Task
             task_path, TaskSummary(task_path, [], Counts(), [Counts() for _ in range(parts)])
         )
         summary.queue_names.append(queue_name)
-        summary.counts.add(finished.by_task[queue_name, task_path])
+        _add(summary.counts, finished.by_task[queue_name, task_path])
         for number, counts in finished.steps_of(queue_name, task_path):
             # A row that was appended after the clock was read may belong to the next step.
             summary.trend[min((number - numbers.start) * parts // len(numbers), parts - 1)].add(counts)
@@ -210,9 +210,10 @@ class _FinishedAttempts:
         found: dict[tuple[str, str], dict[int, int]] = defaultdict(dict)
         for queue_name, task_path, number, count in dead_letters:
             found[queue_name, task_path][number] = count
+        is_partial = sum(sum(by_step.values()) for by_step in found.values()) >= COUNT_LIMIT
         for key, by_step in found.items():
             if (failed := sum(by_step.values())) > self.by_task[key].failed:
-                self.by_task[key].failed = failed
+                self.by_task[key].failed = AtLeast(failed) if is_partial else failed
                 self._dead_letters[key] = by_step
                 for number, row in self._rows[key]:
                     self.by_step[number].failed -= row["failed"]
@@ -230,8 +231,15 @@ class _FinishedAttempts:
     def by_queue(self) -> dict[str, Counts]:
         sums: dict[str, Counts] = defaultdict(Counts)
         for (queue_name, _), counts in self.by_task.items():
-            sums[queue_name].add(counts)
+            _add(sums[queue_name], counts)
         return sums
+
+
+def _add(total: Counts, counts: Counts) -> None:
+    """Like `Counts.add`, but failures that are an `AtLeast` stay one."""
+    failed = add_counts([total.failed, counts.failed])
+    total.add(counts)
+    total.failed = failed
 
 
 def empty_queue(connection: Connection, name: str) -> QueueStats:

@@ -18,7 +18,7 @@ from django_pgqueue.problems.blocked_jobs import stuck_dependents
 from tests.support import incident
 from tests.support.admin_pages import OVERVIEW, rows_of, text_of
 from tests.support.helpers import run_sql
-from tests.support.monitoring import fail, make_worker, problems
+from tests.support.monitoring import append, fail, make_worker, problems
 
 LIMIT = 4
 
@@ -31,6 +31,7 @@ def _low_limits(db, monkeypatch):
     [(view,)] = run_sql("SELECT pg_get_viewdef('django_pgqueue_queues_now')")
     run_sql(f"CREATE OR REPLACE VIEW django_pgqueue_queues_now AS {view.replace('10000', str(LIMIT))}")
     monkeypatch.setattr(stats, "COUNT_LIMIT", LIMIT)
+    monkeypatch.setattr(statistics, "COUNT_LIMIT", LIMIT)
     monkeypatch.setattr(statistics, "SEARCHED_DEAD_LETTERS", 10)
 
 
@@ -106,6 +107,16 @@ def test_every_queue_is_marked_when_a_shared_limit_is_reached(monkeypatch, field
     assert counts(field) == {"email": f"{total - 1}{mark}", "slow": f"1{mark}", "default": f"0{mark}"}
 
 
+@pytest.mark.parametrize(("failed", "counted", "expected"), [(3, 0, "3"), (5, 0, "4+"), (5, 5, "5")])
+def test_failures_that_no_worker_has_reported_are_marked_at_the_limit(failed, counted, expected):
+    fail(failed, task_path="shop.mail")
+    append(task_path="shop.mail", failed=counted, done=1)
+
+    [task], [summary] = Job.objects.stats().tasks, stats.read_tasks(connection, 1)
+
+    assert {counts("failed")["default"], str(task.failed), str(summary.counts.failed)} == {expected}
+
+
 def test_the_metrics_count_each_queue_and_name_the_lower_bounds():
     fail_payments_and_then(5)
     counted, marked = samples("pgqueue_dead_letters"), samples("pgqueue_lower_bound")
@@ -118,7 +129,7 @@ def test_the_metrics_count_each_queue_and_name_the_lower_bounds():
 
 def test_the_command_marks_lower_bounds_in_text_and_json():
     before = printed()
-    fail(10, queue_name="email")
+    fail(10, minutes_ago=600, queue_name="email")
 
     assert "+" not in before
     assert " 0+ " in printed() and "A + marks a lower bound, and queues may be missing." in printed()

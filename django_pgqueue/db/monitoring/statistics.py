@@ -268,7 +268,7 @@ SELECT queue_name, task_path, floor(date_part('epoch', finished_at) / %(step)s):
        AND finished_at >= to_timestamp(%(since)s::float8)
        AND finished_at <= (SELECT clock_timestamp())
      ORDER BY finished_at DESC, id DESC
-     LIMIT 10000
+     LIMIT %(limit)s
   ) AS last
  GROUP BY 1, 2, 3
 """
@@ -280,4 +280,4 @@ def failed_since(connection: Connection, since: float, step: int) -> list[tuple[
 
     Intervals last *step* seconds and are numbered from the Unix epoch. Only the newest COUNT_LIMIT are counted.
     """
-    return fetch(connection, FAILED_SQL, {"since": since, "step": step})
+    return fetch(connection, FAILED_SQL, {"since": since, "step": step, "limit": COUNT_LIMIT})
