@@ -126,6 +126,7 @@ def _applies(call, caller_name, rows):
 
 
 def _check(call, caller, rows, just_before):
+    just_before()  # The caller's last rollback may have undone its effect.
     mark = Mark.objects.using(rows.alias).create() if caller.is_in_transaction else None
     rows_before, state_before = rows.read(), _state(rows.alias)
 
