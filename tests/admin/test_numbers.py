@@ -108,8 +108,15 @@ def test_overlapping_counts_are_explained_where_they_are_shown(admin):
     assert len(shown_ids(blocked)) == 4 and "“Blocked” counts" in text_of(blocked)
     assert rows_of(groups, "pgqueue-groups")[1][1] == "3" and "“Waiting” counts" in groups
     assert numbers_of(overview)[2] == "Limited 1 2 waiting for dependencies"
-    assert all("“Limited” counts" in page for page in (overview, tasks, text_of(blocked)))
+    assert all("“Limited” counts" in page for page in (overview, text_of(blocked)))
+    assert "1 limited" in tasks and "Jobs are “limited”" in tasks
     assert all("can be a minute old" in page for page in (overview, tasks))
+
+
+def test_tasks_does_not_explain_limited_jobs_if_there_are_none(admin):
+    make_job()
+
+    assert "“limited”" not in text_of(admin.get(f"{LIST}tasks/")).lower()
 
 
 @pytest.mark.parametrize(

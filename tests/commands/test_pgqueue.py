@@ -359,7 +359,7 @@ def test_any_json_in_a_row_can_be_listed_and_shown(pgqueue, value):
 
 
 def test_stats_by_task_sums_the_queues_and_puts_failing_tasks_first(pgqueue):
-    assert pgqueue("stats", "--by-task").startswith("No attempts finished in the last hour.\n")
+    assert pgqueue("stats", "--by-task").startswith("No attempts finished in the last hour.")
     counters = TaskCounters()
     for queue_name, path, done, retried in (
         ("default", "a.ok", 9, 0),

@@ -17,7 +17,7 @@ from django_pgqueue.db.controls.paused_queues import MAX_PROBE_INTERVAL_SECONDS
 from django_pgqueue.db.dependencies import enqueue as dependencies
 from django_pgqueue.db.dependencies import reports
 from django_pgqueue.db.limits import blocked_jobs
-from django_pgqueue.db.monitoring import backlog
+from django_pgqueue.db.monitoring import backlog, statistics
 from django_pgqueue.execution import logs, progress, query_cancel
 from django_pgqueue.execution.connections import connection_limit
 from django_pgqueue.management.commands.runworker import GRACE_SECONDS, RELOAD_GRACE_SECONDS
@@ -94,6 +94,7 @@ VALUES = [
     [blocked_jobs.LISTED_GROUPS],
     [COUNTED_ROWS],
     [backlog.SAMPLED_JOBS],
+    [statistics.SEARCHED_DEAD_LETTERS],
     [MAX_ANSWERED],
     [reports.SAMPLE_ROWS],
     # Claims

@@ -70,7 +70,12 @@ TESTS = {
     "sql/schedules_1.sql": _SCHEDULES,
     "db/declarations.py": ("db/test_declarations.py", *_SCHEDULES),
     "db/monitoring/backlog.py": ("monitoring/test_backlog.py",),
-    "db/monitoring/statistics.py": ("db/test_statistics.py", "models/test_stats.py", "monitoring/test_prometheus.py"),
+    "db/monitoring/statistics.py": (
+        "db/test_statistics.py",
+        "models/test_stats.py",
+        "monitoring/test_prometheus.py",
+        "monitoring/test_lower_bounds.py",
+    ),
     "db/controls/paused_queues.py": ("db/test_paused_queues.py", "worker/claiming/test_circuit_breaker.py"),
     "db/workers.py": ("db/test_workers.py", "models/test_workers.py", "worker/maintenance/test_routines.py"),
     "db/quotas.py": ("quotas/",),

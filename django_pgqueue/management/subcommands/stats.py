@@ -83,7 +83,7 @@ def _queues(command: Invocation, hours: int) -> tuple[Any, str]:
     parts = [
         f"{to_local_time(stats.at):%Y-%m-%d %H:%M:%S %Z}; "
         f"done, retried, failed, expired and cancelled in {_period(hours)}.\n"
-        f"The waited and ran columns are upper bounds for 95% of attempts.\n{LAG}",
+        f"The waited and ran columns are upper bounds for 95% of attempts. {LAG}",
         table(queue_columns, map(_queue_cells, stats.queues), NAME_COLUMNS),
     ]
     if stats.tasks:
@@ -99,10 +99,10 @@ def _tasks(command: Invocation, hours: int) -> tuple[Any, str]:
     tasks, backlog = read_tasks_and_backlog(command.backend.database, hours)
     tasks.sort(key=lambda task: (-(task.counts.failure_rate or 0), -(task.counts.ran.quantile(0.95) or 0)))
     titles = ("task", *STATES, *COUNTS, "failure rate", "waited p50", "waited p95", "ran p50", "ran p95")
-    parts = [f"No attempts finished in {_period(hours)}.\n{LAG}"]
+    parts = [f"No attempts finished in {_period(hours)}. {LAG}"]
     if tasks:
         parts = [
-            f"Unfinished jobs now, and attempts in {_period(hours)}. Percentiles are upper bounds.\n{LAG}",
+            f"Unfinished jobs now, and attempts in {_period(hours)}. Percentiles are upper bounds. {LAG}",
             table(titles, (_task_cells(task, backlog) for task in tasks), NAME_COLUMNS),
         ]
     parts += [
