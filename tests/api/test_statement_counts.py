@@ -24,15 +24,11 @@ STATEMENTS = {
     "get_result": (1, 1, lambda job: remind.get_result(str(job.pk)).status == "READY"),
     "cancel an instance": (4, 6, lambda job: job.cancel()),
     "cancel by ID": (12, 12, lambda job: Job.objects.filter(pk=job.pk).cancel()),
-    "cancel by key": (18, 24, lambda job: by_key(job).cancel()),
+    "cancel by key": (17, 20, lambda job: by_key(job).cancel()),
     "cancel by key and status": (12, 12, lambda job: by_key(job, status__in=LIVE).cancel()),
-    "cancel by a key without a job": (
-        6,
-        12,
-        lambda job: not Job.objects.for_task(remind).filter(job_key="no").cancel(),
-    ),
+    "cancel by a free key": (5, 8, lambda job: not Job.objects.for_task(remind).filter(job_key="no").cancel()),
     "reschedule by ID": (16, 16, lambda job: Job.objects.filter(pk=job.pk).reschedule("1h")),
-    "reschedule by key": (22, 28, lambda job: by_key(job).reschedule("1h")),
+    "reschedule by key": (21, 24, lambda job: by_key(job).reschedule("1h")),
 }
 
 
