@@ -16,7 +16,7 @@ from django_pgqueue.models import Job, stats
 from django_pgqueue.monitoring.prometheus import StatsCollector
 from django_pgqueue.problems.blocked_jobs import stuck_dependents
 from tests.support import incident
-from tests.support.admin_pages import OVERVIEW, rows_of, text_of
+from tests.support.admin_pages import OVERVIEW, make_job, rows_of, text_of
 from tests.support.helpers import run_sql
 from tests.support.monitoring import append, fail, make_worker, problems
 
@@ -65,6 +65,7 @@ def printed(*flags):
     ],
 )
 def test_the_dead_letters_of_each_queue_are_counted_separately(newsletters, expected):
+    make_job("done", finished_at=timezone.now())
     fail_payments_and_then(newsletters)
 
     assert counts("dead_letters") == expected
