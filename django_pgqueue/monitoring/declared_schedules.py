@@ -1,10 +1,10 @@
 """For ``doctor``: the schedules in the code that workers would leave out, although no row shows a problem."""
 
 import sys
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from django.apps import apps
 from django.core import checks
@@ -24,39 +24,40 @@ from django_pgqueue.problems.problem import Problem, Severity, quoted
 
 SILENCING_HINT = "If that is intended, silence django_pgqueue.W005."
 
-_found_by_tasks: set[str] | None = None  # The names of the schedules that a worker finds, if that is known.
-_first_errors: dict[str, BaseException] = {}  # of importing the tasks, by app
+
+class FirstImport(NamedTuple):
+    """The result of importing the tasks before the URLs."""
+
+    errors: Mapping[str, BaseException]  # by app
+    schedule_names: frozenset[str] | None  # Those that a worker finds, if that is known.
 
 
-@contextmanager
-def importing_tasks_first() -> Iterator[None]:
+NO_FIRST_IMPORT = FirstImport({}, None)
+
+
+def import_tasks_first() -> FirstImport:
     """
-    Import the tasks before the block runs the system checks, which import the URLs. A worker uses that order too.
+    Call this before the system checks, which import the URLs. A worker uses that order too.
 
     Importing a module again leaves no trace, so only this order tells which schedules the tasks import.
     """
-    global _found_by_tasks
     # A task source may import the URLs itself, and its system checks may depend on the order.
-    if not (registry.has_sources() or schedules.declared_outside_tasks):
-        _first_errors.update(registry.import_errors())
-        _found_by_tasks = None if _first_errors else set(schedules.declared)
-    try:
-        yield
-    finally:
-        _found_by_tasks = None
-        _first_errors.clear()
+    if registry.has_sources() or schedules.declared_outside_tasks:
+        return NO_FIRST_IMPORT
+    errors = registry.import_errors()
+    return FirstImport(errors, None if errors else frozenset(schedules.declared))
 
 
-def import_errors() -> dict[str, BaseException]:
+def import_errors(first: FirstImport) -> dict[str, BaseException]:
     """Like `registry.import_errors`. A second try may fail only because the first has registered something."""
-    return {name: _first_errors.get(name, error) for name, error in registry.import_errors().items()}
+    return {name: first.errors.get(name, error) for name, error in registry.import_errors().items()}
 
 
-def left_out(alias: str) -> Iterator[Problem]:
+def left_out(alias: str, first: FirstImport) -> Iterator[Problem]:
     """Yield a problem for each such schedule of the backends in the database *alias*. Import the tasks first."""
     if not checks.Warning("", id="django_pgqueue.W005").is_silenced():
-        yield from _declared_too_late()
-        yield from _never_imported()
+        yield from _declared_too_late(first)
+        yield from _never_imported(first)
         yield from _beside_settings()
     for backend in valid_backends_in(alias):
         definitions, errors = schedules.runnable_definitions(backend.alias, backend.settings.max_attempts)
@@ -67,8 +68,8 @@ def left_out(alias: str) -> Iterator[Problem]:
             yield from _with_taken_names(alias, backend.alias, definitions)
 
 
-def _declared_too_late() -> Iterator[Problem]:
-    late = [] if _found_by_tasks is None else sorted(schedules.declared.keys() - _found_by_tasks)
+def _declared_too_late(first: FirstImport) -> Iterator[Problem]:
+    late = [] if first.schedule_names is None else sorted(schedules.declared.keys() - first.schedule_names)
     reachable = registry.statically_imported() if late else set()
     for name in late:
         if reachable & schedules.declared[name].importers:  # The workers may meet a condition that this host doesn't.
@@ -80,12 +81,12 @@ def _declared_too_late() -> Iterator[Problem]:
             yield _problem(name, "no tasks module imports it", remedy)
 
 
-def _never_imported() -> Iterator[Problem]:
+def _never_imported(first: FirstImport) -> Iterator[Problem]:
     for module, remedy in registry.dormant_schedule_modules(are_imported=False).items():
         if module not in sys.modules:
             text = f"The schedules in {module} do not run, because no tasks module imports it."
             yield Problem("unfit_schedule", Severity.ERROR, text, f"{remedy} {SILENCING_HINT}")
-        elif _found_by_tasks is None:  # Either the URLs have imported it, or the tasks in a hidden way.
+        elif first.schedule_names is None:  # Either the URLs have imported it, or the tasks in a hidden way.
             text = f"The schedules in {module} probably do not run, because no tasks module seems to import it."
             yield Problem("unfit_schedule", Severity.INFO, text, remedy)
 

@@ -45,6 +45,7 @@ from django_pgqueue.problems.scope import serves
 from django_pgqueue.schedules import FIRST_TICK, Timing
 
 from . import declared_schedules
+from .declared_schedules import NO_FIRST_IMPORT, FirstImport
 
 CHECK_TAG = "pgqueue_doctor"  # system checks with this tag add their findings
 TASKS_TAG = "pgqueue_doctor_tasks"  # Those of a task source that ``--tasks`` runs too, with only_tasks=True.
@@ -58,7 +59,7 @@ BLOATED_ENTRY_BYTES = 500
 SHOWN_QUOTAS = 10
 
 
-def examine(alias: str) -> list[Problem]:
+def examine(alias: str, first: FirstImport = NO_FIRST_IMPORT) -> list[Problem]:
     """Return the current and potential problems in the database *alias*, most severe first."""
     # The other checks need the tables and views. Owners come first, because only an object's owner can migrate it.
     for check in (_owners, _migrations, _misplaced_tables, _missing_sql):
@@ -73,7 +74,7 @@ def examine(alias: str) -> list[Problem]:
         if not is_lock_conflict(error):
             raise
         found.append(locked_tables(alias))
-    found += examine_tasks(alias)
+    found += examine_tasks(alias, first)
     found += [*_backport_receivers(), *_psycopg2_code()]  # after the tasks have been imported
     found += _tagged_checks(alias)
     order = list(Severity)
@@ -107,14 +108,14 @@ def _examine_database(alias: str) -> list[Problem]:
     return found
 
 
-def examine_tasks(alias: str) -> list[Problem]:
+def examine_tasks(alias: str, first: FirstImport = NO_FIRST_IMPORT) -> list[Problem]:
     """Return a problem for tasks that can't be imported, and for jobs and schedules that can't run here."""
     with read_transaction(alias) as connection:
         calls, schedules = diagnostics.calls(connection), diagnostics.stored_schedules(connection)
-    found = [_unimportable_tasks(name, error) for name, error in declared_schedules.import_errors().items()]
+    found = [_unimportable_tasks(name, error) for name, error in declared_schedules.import_errors(first).items()]
     found += filter(None, [*map(_incompatibility, calls), *map(_incompatibility, schedules)])
     found += _unreadable_timings(schedules)
-    found += declared_schedules.left_out(alias)
+    found += declared_schedules.left_out(alias, first)
     if sum(call.jobs for call in calls) >= diagnostics.SCANNED_CALLS:
         found.append(incomplete_check(["calls that the current code cannot run"]))
     return found

@@ -1,6 +1,5 @@
 """``manage.py pgqueue``: inspect and manage jobs, schedules, queues and workers from the command line."""
 
-from contextlib import nullcontext
 from typing import Any
 
 import psycopg
@@ -10,7 +9,7 @@ from django.db import Error
 from django_pgqueue.core.text import escape_line
 from django_pgqueue.db.client.credentials import confirm_credentials_outage
 from django_pgqueue.db.client.reconnect import describe, migrate_command
-from django_pgqueue.monitoring.declared_schedules import importing_tasks_first
+from django_pgqueue.monitoring.declared_schedules import import_tasks_first
 
 from ..arguments import get_backend, unsupported_database
 from ..subcommands import (
@@ -60,9 +59,9 @@ class Command(BaseCommand):
             module.add_subcommands(subparsers)
 
     def execute(self, *args: Any, **options: Any) -> Any:
-        is_checked_doctor = options.get("subcommand") == "doctor" and not options.get("skip_checks")
-        with importing_tasks_first() if is_checked_doctor else nullcontext():
-            return super().execute(*args, **options)
+        if options.get("subcommand") == "doctor" and not options.get("skip_checks"):
+            options["first_import"] = import_tasks_first()
+        return super().execute(*args, **options)
 
     @no_translations  # like log messages, so that the output can be found in the docs
     def handle(self, *args: Any, **options: Any) -> None:

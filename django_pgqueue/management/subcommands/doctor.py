@@ -4,6 +4,7 @@ from typing import Any
 
 from django_pgqueue.core import masking
 from django_pgqueue.core.text import escape_line
+from django_pgqueue.monitoring.declared_schedules import NO_FIRST_IMPORT
 from django_pgqueue.monitoring.doctor import examine, examine_sources, examine_tasks
 from django_pgqueue.problems.problem import Problem, Severity
 from django_pgqueue.worker import private_names
@@ -25,8 +26,11 @@ def add_subcommands(subparsers: Any) -> None:
 
 
 def doctor(command: Invocation) -> None:
-    database = command.backend.database
-    found = examine_tasks(database) + examine_sources(database) if command.options["tasks"] else examine(database)
+    database, first = command.backend.database, command.options.get("first_import", NO_FIRST_IMPORT)
+    if command.options["tasks"]:
+        found = examine_tasks(database, first) + examine_sources(database)
+    else:
+        found = examine(database, first)
     if message := masking.incompatibility():
         remedy = "Upgrade django_pgqueue, or install an earlier version of Django."
         found.insert(0, Problem("incompatible_package", Severity.ERROR, message, remedy))
