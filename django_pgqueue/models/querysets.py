@@ -1,15 +1,16 @@
 """The queryset of jobs, which applies the actions of `db.controls.actions` in batches, in the caller's transaction."""
 
 import time
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import datetime
+from functools import partial
 from typing import Any, NamedTuple, Self
 
 from django.db import connections, models, transaction
-from django.db.models import OuterRef, Subquery
 from django.db.models.functions import Now
 from django.db.utils import IntegrityError, OperationalError
+from django.utils import timezone
 
 from django_pgqueue import registry
 from django_pgqueue.compat import Task, alters_data
@@ -24,18 +25,18 @@ from django_pgqueue.core.parsing import (
     parse_integer,
     parse_status,
 )
-from django_pgqueue.core.states import FINISHED, LIVE, WAITING, Status
+from django_pgqueue.core.states import FINISHED, WAITING, Status
 from django_pgqueue.core.times import parse_when
 from django_pgqueue.db import pruning
-from django_pgqueue.db.base import atomic, execute, fetch, is_lock_conflict, sqlstate_of
+from django_pgqueue.db.base import atomic, execute, is_lock_conflict, sqlstate_of
 from django_pgqueue.db.batches import bounded_waits
-from django_pgqueue.db.controls import actions, edits
+from django_pgqueue.db.controls import actions, edits, shared_keys
 from django_pgqueue.db.controls.rescheduling import Rescheduler
 
 from .databases import M, QueueQuerySet, jobs_database
 from .finding.actions import Batch, Selection, oldest_id
 from .finding.hints import through_indexes
-from .finding.table import whole_table
+from .finding.table import compiled, whole_table
 from .task_paths import resolve_task_name, task_paths
 
 BATCH_ROWS = 1_000  # how many jobs an action changes in one transaction
@@ -253,7 +254,9 @@ class JobQuerySet(QueueQuerySet[M]):
             for job in editor.preview(connections[using], [*batch])
             if job.keys.job_key is not None
         ]
-        return self._change(editor.action, each_batch, by, selection, self._left_out(keyed))
+        share_keys = len({(task_path, job_key) for _, task_path, job_key, _ in keyed}) < len(keyed)
+        superseded = self._superseded(shared_keys.query_of(keyed) if share_keys else None)
+        return self._change(editor.action, each_batch, by, selection, superseded)
 
     @alters_data
     def run_again(self, each_batch: EachBatch | None = None, *, by: str = "") -> Changed:
@@ -329,53 +332,33 @@ class JobQuerySet(QueueQuerySet[M]):
     def _requeue_gradually(
         self, limit: int | None, seconds: float, keep_time: bool, each_batch: EachBatch | None, by: str
     ) -> Changed:
-        using = self._write_alias
         selection = self._select(actions.REQUEUE.from_statuses)
-        jobs, key_held = self._requeue_order(selection.applicable)
-        jobs = jobs[:limit]
-        [(start,)] = fetch(connections[using], "SELECT date_part('epoch', clock_timestamp())", {})
-        due_times = {
-            job.pk: start + seconds * index / len(jobs) for index, job in enumerate(jobs) if not job.lane_waits
-        }
-        action = actions.requeue_with(keep_time, due_times)
-        total = Changed(0, 0, 0, key_held)
+        requeue = partial(actions.requeue_with, parse_boolean(keep_time, "keep_time"))
+        with through_indexes(selection.applicable) as jobs:
+            if (query := compiled(jobs.values_list(*shared_keys.ORDER_COLUMNS))) is None:
+                return Changed(0, 0, 0)
+            order = shared_keys.requeue_order(connections[jobs.db], query, limit)
+        ids, total = order.ids, Changed(0, 0, 0, order.key_held)
         with self._counting_on_error(lambda: total.changed):
-            for first in range(0, len(jobs), BATCH_ROWS):
-                batch = {job.pk: job.status for job in jobs[first : first + BATCH_ROWS]}
-                total = _add(total, self._apply(action, selection, batch, each_batch, by))
+            for first in range(0, len(ids), BATCH_ROWS):
+                places = range(first, min(first + BATCH_ROWS, len(ids)))
+                batch: Batch = {ids[n]: Status.CANCELLED if order.are_cancelled[n] else Status.FAILED for n in places}
+                times = {ids[n]: order.now + seconds * n / len(ids) for n in places if not order.have_waiting_jobs[n]}
+                total = _add(total, self._apply(requeue(times), selection, batch, each_batch, by))
         return total
-
-    def _requeue_order(self, jobs: models.QuerySet) -> tuple[list[Any], int]:
-        """Return the jobs that can be requeued, sorted like an ordered group, and how many can't for their keys."""
-        superseded = self._superseded(jobs)
-        live = self._all().filter(status__in=LIVE, task_path=OuterRef("task_path"), job_key=OuterRef("job_key"))
-        # Counted, because with a LIMIT the planner may scan the table for the first match.
-        holders = Subquery(live.values(pgqueue_count=models.Func("pk", function="count")))
-        columns = ("pk", "status", "priority", "lane_place", "lane_waits", "task_path", "job_key", "pgqueue_holders")
-        with through_indexes(jobs) as indexed:
-            rows = set(indexed.annotate(pgqueue_holders=holders).values_list(*columns, named=True))
-        by_key: dict[Any, Any] = {}
-        for row in sorted(rows, key=lambda row: (-row.priority, row.lane_place or row.pk)):
-            if not row.pgqueue_holders and row.pk not in superseded:
-                by_key.setdefault((row.task_path, row.job_key or row.pk), row)
-        return list(by_key.values()), len(rows) - len(by_key)
 
     def _change_one_per_key(self, action: actions.Action, each_batch: EachBatch | None, by: str) -> Changed:
         selection = self._select(action.from_statuses)
-        return self._change(action, each_batch, by, selection, self._superseded(selection.applicable))
+        with through_indexes(selection.applicable.filter(job_key__isnull=False)) as keyed:
+            superseded = self._superseded(compiled(keyed.values_list(*shared_keys.KEY_COLUMNS)))
+        return self._change(action, each_batch, by, selection, superseded)
 
-    def _superseded(self, jobs: models.QuerySet) -> set[int]:
-        """Return the ids of the *jobs* whose call is replaced by a later one of them."""
-        with through_indexes(jobs.filter(job_key__isnull=False)) as keyed:
-            rows = list(keyed.values_list("pk", "task_path", "job_key", "if_exists"))
-        return self._left_out(rows)
-
-    def _left_out(self, keyed: Iterable[tuple[int, str, str, str | None]]) -> set[int]:
-        if not self._is_dry_run:
-            return actions.superseded(keyed)
+    def _superseded(self, query: shared_keys.Query | None) -> set[int]:
+        """Return the jobs of *query* that are left out in favor of a later one with the same key."""
+        if query is None:
+            return set()
         # No job takes its key in a dry run, so the others with that key aren't found to be held.
-        keys = {job_id: (task_path, job_key) for job_id, task_path, job_key, _ in keyed}
-        return keys.keys() - {key: job_id for job_id, key in keys.items()}.values()
+        return shared_keys.superseded(connections[self._write_alias], query, keeps_only_last=self._is_dry_run)
 
     def _preview_and_change(
         self, changer: edits.Editor | Rescheduler, each_batch: EachBatch | None, by: str
@@ -461,7 +444,10 @@ def editor_for(
 
 def rescheduler_for(when: datetime | Duration, using: str) -> Rescheduler:
     """Validate the argument of ``reschedule()``."""
-    return Rescheduler.to(parse_when(when), connections[using])
+    parsed = parse_when(when)
+    if connections[using].vendor != "postgresql":  # There is no job to give a time.
+        return Rescheduler(timezone.now())
+    return Rescheduler.to(parsed, connections[using])
 
 
 def reschedule_and_count(

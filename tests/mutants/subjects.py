@@ -35,6 +35,7 @@ TESTS = {
         "models/test_querysets.py",
         "models/test_selection_races.py",
     ),
+    "db/controls/shared_keys.py": ("models/test_requeue_order.py",),
     "db/controls/edits.py": ("db/test_edits.py", "db/test_keep_time.py", "db/test_waiting_jobs.py"),
     "db/controls/rescheduling.py": ("db/test_waiting_jobs.py",),
     "db/controls/paused_tasks.py": ("db/test_paused_tasks.py", "commands/test_paused_tasks.py"),

@@ -10,20 +10,16 @@ Canceling a running job invalidates its claim, so the task's outcome is never re
 to interrupt the task.
 """
 
-from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
-from django_pgqueue import registry
 from django_pgqueue.core.conf import shared_notify_mode
 from django_pgqueue.core.errors import get_class_path, truncate
 from django_pgqueue.core.history import MAX_HISTORY_ENTRIES, MAX_OPERATOR_CHARS
 from django_pgqueue.core.jsonb import dump_jsonb
-from django_pgqueue.core.keys import REPLACING
 from django_pgqueue.core.parsing import parse_boolean
 from django_pgqueue.core.states import LIVE, WAITING, Status
-from django_pgqueue.core.task_options import options_of
 from django_pgqueue.db.attempts import RECORD_SQL, Record, record_parameters
 from django_pgqueue.db.base import CANCEL_CHANNEL, Connection, change, fetch, text_for
 from django_pgqueue.db.enqueue import take_ids
@@ -248,7 +244,7 @@ KEEPS_TIME_SQL = "status = 'cancelled' AND id = ANY(%(scheduled_ids)s::bigint[])
 
 # Whether another live job has the key of `job`. The planner may turn EXISTS into a join with all keyed jobs. With
 # LIMIT 1, it expects an early match and scans the table if many finished jobs have the same key, as a schedule's do.
-_KEY_IS_HELD_SQL = """(
+KEY_IS_HELD_SQL = """(
                SELECT count(*) > 0
                  FROM django_pgqueue_job AS live
                 WHERE live.task_path = job.task_path
@@ -265,7 +261,7 @@ WITH locked AS MATERIALIZED (
       FROM django_pgqueue_job AS job
      WHERE id = ANY(%(ids)s::bigint[])
        AND status IN ('failed', 'cancelled')
-       AND NOT {_KEY_IS_HELD_SQL}
+       AND NOT {KEY_IS_HELD_SQL}
      ORDER BY id
        FOR NO KEY UPDATE OF job SKIP LOCKED
 ), first AS (
@@ -375,7 +371,7 @@ UNCHANGED_SQL = f"""
 SELECT count(*) FILTER (WHERE NOT key_is_held),
        count(*) FILTER (WHERE key_is_held)
   FROM (
-    SELECT {_KEY_IS_HELD_SQL} AS key_is_held
+    SELECT {KEY_IS_HELD_SQL} AS key_is_held
       FROM django_pgqueue_job AS job
      WHERE id = ANY(%(ids)s::bigint[])
        AND status COLLATE "C" = ANY(%(statuses)s::text[])
@@ -443,27 +439,6 @@ def run_again(connection: Connection, ids: Sequence[int], by: str = "") -> Chang
         change(connection, LOCK_DEPENDENCIES_SQL, {"ids": dependents})
         change(connection, COPY_DEPENDENCIES_SQL, {"ids": dependents, "copies": copies})
     return dict.fromkeys(copied, False)
-
-
-def superseded(jobs: Iterable[tuple[int, str, str, str | None]]) -> set[int]:
-    """Return the ids of the *jobs* (id, task path, job key, if_exists) that a later one with the same key replaces."""
-    by_key: dict[tuple[str, str], dict[int, str | None]] = defaultdict(dict)
-    for job_id, task_path, job_key, if_exists in jobs:
-        by_key[task_path, job_key][job_id] = if_exists
-    ids: set[int] = set()
-    for (task_path, _), calls in by_key.items():
-        last = max(calls, default=0)
-        if len(calls) > 1 and (calls[last] or _declared_if_exists(task_path)) in REPLACING:
-            ids |= calls.keys() - {last}
-    return ids
-
-
-def _declared_if_exists(task_path: str) -> str | None:
-    """Return a task's *if_exists* option. Jobs enqueued by earlier releases do not store it."""
-    try:
-        return options_of(registry.find(task_path)).if_exists
-    except registry.UnknownTask:
-        return None
 
 
 class Action(NamedTuple):

@@ -15,7 +15,6 @@ from functools import cached_property
 from itertools import islice
 from typing import Any, NamedTuple
 
-from django.core.exceptions import EmptyResultSet
 from django.db import connections, models
 from django.db.models import expressions
 
@@ -90,14 +89,12 @@ class Selection:
     def _snapshot(self) -> _Snapshot:
         # Compiled on its own: a filter would change what a window sees, and in a subquery Django renames the table.
         # A union can be ordered by the status only if that is selected.
-        query = self._queryset.values("pk", "status", *self._queryset.query.distinct_fields).query
-        if not (query.combinator or self._analysis.filters_groups or Status.DONE in self._analysis.statuses):
-            query.add_q(in_statuses(self._analysis.statuses))  # the same statuses, in a form that matches the indexes
-        try:
-            sql, parameters = query.get_compiler(self._table.db).as_sql()
-        except EmptyResultSet:
+        jobs = self._queryset.values("pk", "status", *self._queryset.query.distinct_fields)
+        if not (jobs.query.combinator or self._analysis.filters_groups or Status.DONE in self._analysis.statuses):
+            jobs.query.add_q(in_statuses(self._analysis.statuses))  # the same ones, in a form that matches the indexes
+        if (query := table.compiled(jobs)) is None:
             return _Snapshot([], 0)
-        ids = expressions.RawSQL(f"SELECT selected_id FROM ({sql}) AS selected (selected_id)", parameters)
+        ids = expressions.RawSQL(f"SELECT selected_id FROM ({query[0]}) AS selected (selected_id)", query[1])
         return _take_snapshot(self._table.filter(pk__in=ids), self._conditions)
 
 

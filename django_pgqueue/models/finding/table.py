@@ -66,10 +66,15 @@ def count(rows: models.QuerySet, limit: int) -> int:
 
 def run_with(template: str, rows: models.QuerySet) -> tuple | None:
     """Return the first row of *template* with the query of *rows* at ``{}``, or ``None`` if *rows* can't match."""
-    try:
-        sql, parameters = rows.query.get_compiler(rows.db).as_sql()
-    except EmptyResultSet:
+    if (query := compiled(rows)) is None:
         return None
     with connections[rows.db].cursor() as cursor:
-        cursor.execute(template.format(sql), parameters)
+        cursor.execute(template.format(query[0]), query[1])
         return cursor.fetchone()
+
+
+def compiled(rows: models.QuerySet) -> tuple[str, Any] | None:
+    try:
+        return rows.query.get_compiler(rows.db).as_sql()
+    except EmptyResultSet:
+        return None
