@@ -31,6 +31,7 @@ from django_pgqueue.db.base import (
     is_lock_conflict,
     is_outside_transaction,
     is_refusal,
+    require_postgresql,
 )
 from django_pgqueue.db.batches import bounded_waits
 from django_pgqueue.db.claim import scan_and_claim
@@ -169,6 +170,7 @@ class JobManager(_JobManagerBase[M]):
         that job's.
         """
         texts = [call if isinstance(call, EncodedCall) else EncodedCall(*call) for call in calls]
+        require_postgresql(self._connection)
         with atomic(self._alias, savepoint=False):
             if not any(each.job_key for each in keys):
                 return enqueueing.insert_jobs(self._connection, template, texts, notify, [each.group for each in keys])
@@ -238,6 +240,7 @@ class JobManager(_JobManagerBase[M]):
     def _transaction(self) -> Iterator[Any]:
         """Run the block in the caller's transaction, or else in a new one with a worker's planner settings."""
         connection = self._connection
+        require_postgresql(connection)  # An error in the block would break the caller's transaction.
         is_ours = is_outside_transaction(connection)
         with atomic(self._alias, savepoint=False):
             if is_ours:  # these settings last until the end of the transaction, and must not affect the caller's

@@ -268,7 +268,10 @@ class Schedule(models.Model):
         if inserted.is_new:
             # Update after the commit, because a lock on that row would keep the scheduler from running the schedule.
             progress = ScheduleProgress.objects.using(using).filter(schedule=self)
-            transaction.on_commit(lambda: progress.update(last_job_id=inserted.id), using=using, robust=True)
+            if connections[using].in_atomic_block or connections[using].get_autocommit():
+                transaction.on_commit(lambda: progress.update(last_job_id=inserted.id), using=using, robust=True)
+            else:  # With autocommit off, Django has no such hook.
+                progress.update(last_job_id=inserted.id)
         return inserted
 
 

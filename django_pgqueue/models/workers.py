@@ -3,9 +3,10 @@
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import timedelta
-from typing import Literal, NamedTuple, Self
+from typing import Any, Literal, NamedTuple, Self
 
 from django.db import OperationalError, connections, models
+from django.db.models.functions import Now
 from django.utils import timezone
 from django.utils.translation import gettext_lazy as _
 
@@ -22,7 +23,14 @@ from .querysets import EachBatch
 
 WorkerState = Literal["active", "draining", "drained", "unresponsive", "between_runs"]
 
-_SILENCE = ClockTimestamp() - models.F("seen_at")
+
+class _Clock(ClockTimestamp):
+    def as_sqlite(self, compiler: Any, connection: Any, **extra: Any) -> Any:
+        """Let a project that develops on SQLite find no workers."""
+        return compiler.compile(Now())
+
+
+_SILENCE = _Clock() - models.F("seen_at")
 _MIN_SILENCE = timedelta(seconds=-CLOCK_TOLERANCE_SECONDS)  # see `db.workers.IS_ALIVE`
 _MAX_SILENCE = timedelta(seconds=SILENT_AFTER_SECONDS)
 

@@ -16,6 +16,7 @@ from django_pgqueue.core.errors import format_traceback
 from django_pgqueue.core.outcomes import Succeeded
 from django_pgqueue.core.states import CancelReason, Status
 from django_pgqueue.core.text import escape_lines, manage_command
+from django_pgqueue.db.base import is_outside_transaction, require_postgresql
 from django_pgqueue.exceptions import JobBusy, JobKeyHeld
 from django_pgqueue.execution import startup
 from django_pgqueue.execution.foreground import ForegroundRun, Report
@@ -46,8 +47,13 @@ def add_subcommands(subparsers: Any) -> None:
 
 
 def run(command: Invocation) -> None:
-    if connections[command.backend.database].in_atomic_block:
-        raise CommandError("Cannot run a job inside an atomic block. In tests, call django_pgqueue.testing.run_jobs().")
+    connection = connections[command.backend.database]
+    require_postgresql(connection)
+    if not is_outside_transaction(connection):
+        raise CommandError(
+            "Cannot run a job inside an atomic block, or with autocommit off. "
+            "In tests, call django_pgqueue.testing.run_jobs()."
+        )
     job = command.get_job(command.options["id"], with_json_text(command.jobs))
     try:
         registry.find(job.task_path)

@@ -16,7 +16,7 @@ from django_pgqueue.testing import run_jobs
 from tests.support.app import tasks
 from tests.support.app.models import Mark
 
-from .entries import KNOWN_FAULTS, NEEDS_A_ROW
+from .entries import NEEDS_A_ROW
 from .rows import HOUR, Rows
 
 # The settings include search_path and the isolation level.
@@ -84,7 +84,7 @@ CALLERS = {
 def find_faults(calls, caller_name, rows, just_before=lambda: None):
     """Make each of *calls* with the original *rows*, and describe each fault. *just_before* runs before each call."""
     caller, faults = CALLERS[caller_name], []
-    waiting = deque(call for call in calls if _applies(call, caller_name, rows))
+    waiting = deque(call for call in calls if _applies(call, rows))
 
     def report(fault):
         faults.append(f"{caller_name}: {call} {fault}")
@@ -118,9 +118,8 @@ def find_faults(calls, caller_name, rows, just_before=lambda: None):
     return faults
 
 
-def _applies(call, caller_name, rows):
-    database = "tenant" if hasattr(connections[rows.alias], "set_schema") else connections[rows.alias].display_name
-    if any({call.name, str(call)} & KNOWN_FAULTS.get(setting, set()) for setting in (caller_name, database)):
+def _applies(call, rows):
+    if call.reconnects and hasattr(connections[rows.alias], "set_schema"):  # The manual says that the tenant is reset.
         return False
     return rows.exist or call.on_sqlite is not NEEDS_A_ROW
 
@@ -158,7 +157,8 @@ def _describe(outcome):
 
 
 def _expected(call, caller, rows):
-    if call.refuses and caller.is_in_transaction and rows.exist:
+    # A call that reconnects would end the transaction of the test that runs the task.
+    if call.refuses and (caller.is_in_transaction or (call.reconnects and caller.is_task)) and rows.exist:
         return call.refuses, {}
     if not rows.exist:
         return call.on_sqlite, {}

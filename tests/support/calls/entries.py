@@ -523,21 +523,3 @@ WITHOUT_A_DATABASE = {
     *("Task.call", "Task.acall", "Task.using", "Task.get_backend"),
     *("Job.check", "Job.title", "Worker.state"),
 }
-
-# TEMPORARY: calls that are known to be wrong, and are left out in these settings. Remove each name with its repair.
-KNOWN_FAULTS = {
-    "SQLite": {
-        # They raise OperationalError for SQL that only PostgreSQL understands.
-        *("JobQuerySet.prune", "WorkerQuerySet.alive", "WorkerQuerySet.expected", "WorkerQuerySet.with_silence"),
-        # They raise NotSupportedError instead of finding no jobs.
-        *("JobQuerySet.reschedule", "JobQuerySet.requeue gradually"),
-        # They raise NotSupportedError, but also mark the caller's transaction for rollback.
-        *("JobManager.claim", "JobManager.enqueue_many", "JobManager.stats"),
-    },
-    # `run` rolls back the caller's transaction. The others raise TransactionManagementError after their INSERT.
-    "autocommit off": {"pgqueue run", "Schedule.run_now", "pgqueue schedules --run nightly"},
-    # It closes the test's connection.
-    "task": {"pgqueue run"},
-    # It leaves its caller in the public schema.
-    "tenant": {"pgqueue run"},
-}
