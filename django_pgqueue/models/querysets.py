@@ -94,6 +94,7 @@ class JobQuerySet(QueueQuerySet[M]):
     """
 
     _is_dry_run = False
+    _count_batch: Callable[[int], object] | None = None  # see `with_progress`
 
     def dry_run(self) -> Self:
         """Return these jobs such that their actions change nothing, but report what they would change if not busy."""
@@ -103,7 +104,7 @@ class JobQuerySet(QueueQuerySet[M]):
 
     def _clone(self) -> Self:
         jobs = super()._clone()  # type: ignore[misc]
-        jobs._is_dry_run = self._is_dry_run
+        jobs._is_dry_run, jobs._count_batch = self._is_dry_run, self._count_batch
         return jobs
 
     def for_task(self, task: Task | str) -> Self:
@@ -303,6 +304,7 @@ class JobQuerySet(QueueQuerySet[M]):
                     if self._is_dry_run:
                         transaction.set_rollback(True, using=using)
                 deleted += count  # Only now, because the commit checks the foreign keys.
+                self._report(count)
         return deleted
 
     def _move_action(
@@ -403,10 +405,16 @@ class JobQuerySet(QueueQuerySet[M]):
         ids = [*batch]
         if not self._is_dry_run:
             action = actions.while_selected(action, batch, selection.still_selected)
-            return _change_batch(action, self._write_alias, ids, each_batch, by)
+            result = _change_batch(action, self._write_alias, ids, each_batch, by)
+            self._report(result.changed)
+            return result
         changeable, key_held = action.count_unchanged(connections[self._write_alias], ids)
         running = self._all().filter(pk__in=ids, status=Status.RUNNING).count() if action is actions.CANCEL else 0
         return Changed(changeable, 0, len(ids) - changeable - key_held, key_held, running)
+
+    def _report(self, changed: int) -> None:
+        if self._count_batch is not None and not self._is_dry_run:
+            self._count_batch(changed)
 
     def _all(self) -> Self:
         jobs = whole_table(self.using(self._write_alias))
@@ -419,6 +427,13 @@ class JobQuerySet(QueueQuerySet[M]):
     def _write_alias(self) -> str:
         # Not `db`, which may be a replica.
         return self._db or jobs_database(self.model)  # type: ignore[attr-defined]
+
+
+def with_progress(jobs: JobQuerySet[M], count_batch: Callable[[int], object]) -> JobQuerySet[M]:
+    """Return *jobs* such that their actions call *count_batch* after each batch, with the number that it changed."""
+    jobs = jobs.all()
+    jobs._count_batch = count_batch
+    return jobs
 
 
 def changed_before(error: BaseException) -> int:

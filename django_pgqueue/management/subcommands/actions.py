@@ -137,7 +137,7 @@ def _add_move_options(parser: CommandParser) -> None:
 
 def change_jobs(name: str, command: Invocation) -> None:
     ids = set(command.options["ids"])
-    jobs = _selection(command, JOB_ACTIONS[name])
+    jobs = command.showing_progress(_selection(command, JOB_ACTIONS[name]), JOB_ACTIONS[name].participle)
     missing = len(ids) - jobs.count() if ids else 0
     try:
         with command.reporting_stop(), edit_warnings.collecting() as warnings:

@@ -12,12 +12,15 @@ from django.core.serializers.json import DjangoJSONEncoder
 from django.db.models import QuerySet
 
 from django_pgqueue.backend import PgQueueBackend
+from django_pgqueue.core import clock
 from django_pgqueue.core.parsing import parse_integer
 from django_pgqueue.core.text import encodable, escape_line, escape_lines, escaped_json
 from django_pgqueue.models import Job
-from django_pgqueue.models.querysets import JobQuerySet, changed_before, describe_stop
+from django_pgqueue.models.querysets import JobQuerySet, changed_before, describe_stop, with_progress
 
 from ..arguments import parsed_by
+
+PROGRESS_SECONDS = 3.0
 
 
 @dataclass(frozen=True)
@@ -63,6 +66,19 @@ class Invocation:
             if (count := earlier + changed_before(error)) and not self.is_dry_run:
                 self.note(describe_stop(count))
             raise
+
+    def showing_progress(self, jobs: JobQuerySet[Job], participle: str) -> JobQuerySet[Job]:
+        """Return *jobs* such that a long action tells a terminal how many it has changed."""
+        total, shown_at = 0, clock.now()
+
+        def count_batch(changed: int) -> None:
+            nonlocal total, shown_at
+            total += changed
+            if clock.now() >= shown_at + PROGRESS_SECONDS:
+                shown_at = clock.now()
+                self.note(f"{total} {participle} so far.")
+
+        return with_progress(jobs, count_batch) if self.stderr.isatty() else jobs
 
     def get_job(self, job_id: int, jobs: QuerySet[Job] | None = None) -> Job:
         """Return a job of the backend, or of *jobs*. Raises ``CommandError`` if there is none."""

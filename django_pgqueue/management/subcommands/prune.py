@@ -41,7 +41,7 @@ def prune(command: Invocation) -> None:
     if live := [status for status in statuses if status not in PRUNABLE]:
         raise CommandError(f"Cannot prune {live[0]} jobs. --status must be one of: {', '.join(PRUNABLE)}.")
     jobs = filters.searched(command, filters.filtered(command, command.jobs))
-    jobs = jobs.dry_run() if command.is_dry_run else jobs
+    jobs = jobs.dry_run() if command.is_dry_run else command.showing_progress(jobs, "deleted")
     rows: list[dict[str, Any]] = []
     for status in statuses:
         stored = Status.CANCELLED if status == filters.EXPIRED else status

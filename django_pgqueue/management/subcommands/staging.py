@@ -46,7 +46,7 @@ def prepare_staging(command: Invocation) -> None:
         disabled = schedules.update(is_enabled=False, changed_at=ClockTimestamp())
         # A deferred call becomes a job once its key is free: when its job is cancelled, or after a TRUNCATE.
         cancelled, _ = calls.delete()
-        cancelled += jobs.cancel(by=command.operator).changed
+        cancelled += command.showing_progress(jobs, "cancelled").cancel(by=command.operator).changed
     text = command.outcome(f"{cancelled} job(s) cancelled and {disabled} schedule(s) disabled in {place}.")
     counts = {"cancelled": cancelled, "disabled": disabled}
     command.print_rows([{"text": text, "database": name, **counts, **command.dry_run_json}])
