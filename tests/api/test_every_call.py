@@ -14,7 +14,7 @@ from django.db import connection
 import django_pgqueue
 from django_pgqueue import JobResult, Quota, Task, overrides
 from tests.support.calls.callers import CALLERS, find_faults
-from tests.support.calls.entries import CALLS, GROUPS, WITHOUT_A_DATABASE
+from tests.support.calls.entries import CALLS, FAST_GROUPS, GROUPS, WITHOUT_A_DATABASE
 from tests.support.calls.rows import Rows
 from tests.support.commands import subcommand_parsers
 from tests.support.documents import ROOT
@@ -64,14 +64,14 @@ def check(settings, caller, calls, alias):
 
 
 @pytest.mark.django_db(transaction=True)
-@pytest.mark.parametrize("group", system_except([*GROUPS][:-1], GROUPS))
+@pytest.mark.parametrize("group", system_except(FAST_GROUPS, GROUPS))
 @pytest.mark.parametrize("caller", CALLERS)
 def test_calls_work_for_each_kind_of_caller(settings, caller, group):
     check(settings, caller, GROUPS[group], "default")
 
 
 @pytest.mark.django_db(transaction=True, databases=["default", "other"])
-@pytest.mark.parametrize("group", system_except([*GROUPS][:-1], GROUPS))
+@pytest.mark.parametrize("group", system_except(FAST_GROUPS, GROUPS))
 @pytest.mark.parametrize("caller", system_except(["transaction"], CALLERS))
 def test_calls_work_in_a_separate_database(settings, caller, group):
     check(settings, caller, GROUPS[group], "other")

@@ -89,24 +89,24 @@ def find_faults(calls, caller_name, rows, just_before=lambda: None):
     def report(fault):
         faults.append(f"{caller_name}: {call} {fault}")
 
-    def make_one():
+    def make_one(before):
         nonlocal call
         call = waiting.popleft()
-        for fault in _check(call, caller, rows, just_before):
+        for fault in _check(call, caller, rows, before, just_before):
             report(fault)
 
     def make_many():
         """Starting a job takes longer than most calls, so a task continues until one of them has a fault."""
-        saved, known = rows.save(), len(faults)
+        before, saved, known = rows.read(), rows.save(), len(faults)
         while waiting and len(faults) == known:
-            make_one()
+            make_one(before)
             rows.restore(saved)
 
     original, saved = rows.read(), rows.save()
     while waiting:
         call, count = waiting[0], len(waiting)
         try:
-            caller.run(make_many if caller.is_task else make_one, rows)
+            caller.run(make_many if caller.is_task else partial(make_one, original), rows)
         except Exception as error:
             if len(waiting) == count:
                 raise
@@ -124,10 +124,10 @@ def _applies(call, rows):
     return rows.exist or call.on_sqlite is not NEEDS_A_ROW
 
 
-def _check(call, caller, rows, just_before):
+def _check(call, caller, rows, rows_before, just_before):
     just_before()  # The caller's last rollback may have undone its effect.
     mark = Mark.objects.using(rows.alias).create() if caller.is_in_transaction else None
-    rows_before, state_before = rows.read(), _state(rows.alias)
+    state_before = _state(rows.alias)
 
     just_before()
     try:

@@ -75,6 +75,7 @@ class Call:
     commits_at_once: bool = False
     is_skipped_by_run_jobs: bool = False
     reconnects: bool = False
+    is_async_version: bool = False
     variant: str = ""
 
     def __str__(self):
@@ -281,7 +282,7 @@ def _with_async_version(name, run, *expected, async_name=None, **options):
     async_name = async_name or f"a{method}"
     yield Call(name, partial(run, lambda target: getattr(target, method)), *expected, **options)
     run_async = partial(run, lambda target: async_to_sync(getattr(target, async_name)))
-    yield Call(f"{owner}.{async_name}", run_async, *expected, **options)
+    yield Call(f"{owner}.{async_name}", run_async, *expected, is_async_version=True, **options)
 
 
 def _refreshed_status(method, rows):
@@ -506,13 +507,16 @@ def _sample(calls, *complete):
 
 
 _SELECTING = [*_queryset_actions(), *_action_subcommands()]
-_SAMPLE = _sample(_SELECTING, "JobQuerySet.cancel", "JobQuerySet.requeue")
+_SAMPLE = _sample(_SELECTING, "JobQuerySet.cancel")
+_OTHERS = [*_job_methods(), *_tasks_and_results(), *_workers_and_schedules(), *_functions()]
 
-# The fast tests leave out the last group on PostgreSQL.
+# Only on SQLite do the fast tests include the last two groups.
+FAST_GROUPS = ["actions", "subcommands", "others"]
 GROUPS = {
     "actions": [*_SAMPLE, *_job_actions()],
     "subcommands": _other_subcommands(),
-    "others": [*_job_methods(), *_tasks_and_results(), *_workers_and_schedules(), *_functions()],
+    "others": [call for call in _OTHERS if not call.is_async_version],
+    "async versions": [call for call in _OTHERS if call.is_async_version],
     "more selections": [call for call in _SELECTING if str(call) not in map(str, _SAMPLE)],
 }
 CALLS = [call for calls in GROUPS.values() for call in calls]
