@@ -32,7 +32,6 @@ from django_pgqueue.core.backends import valid_backends_in
 from django_pgqueue.core.formatting import AtLeast, capped, format_count
 from django_pgqueue.core.states import Status
 from django_pgqueue.db.base import Connection, fetch
-from django_pgqueue.functions import ClockTimestamp
 from django_pgqueue.models.calls import CALL_COLUMNS, PREVIEW_BYTES, with_json_text
 from django_pgqueue.models.finding import table
 from django_pgqueue.models.finding.analysis import analyze
@@ -307,9 +306,8 @@ class JobChangeList(ChangeList):
 
     def get_queryset(self, request: HttpRequest, exclude_parameters: Any = None) -> models.QuerySet:
         rows = super().get_queryset(request, exclude_parameters)
-        return with_json_text(rows, PREVIEW_BYTES, (*CALL_COLUMNS, "progress")).annotate(
-            pgqueue_read_at=ClockTimestamp()
-        )
+        # The time must be the same for all rows, or distinct() and aggregates wouldn't merge those of a join.
+        return with_json_text(rows, PREVIEW_BYTES, (*CALL_COLUMNS, "progress")).annotate(pgqueue_read_at=Now())
 
     @property
     def status(self) -> Any:

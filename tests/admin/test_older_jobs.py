@@ -5,11 +5,22 @@ from datetime import timedelta
 from html import unescape
 
 import pytest
+from django.db.models import Count
 
 from django_pgqueue.admin import JobAdmin, changelist
 from django_pgqueue.models import Job
 from django_pgqueue.models.finding import table
-from tests.support.admin_pages import LIST, NOON, make_job, make_jobs, messages_of, run_action, shown_ids, text_of
+from tests.support.admin_pages import (
+    LIST,
+    NOON,
+    make_attempt,
+    make_job,
+    make_jobs,
+    messages_of,
+    run_action,
+    shown_ids,
+    text_of,
+)
 from tests.support.app.tasks import nothing
 from tests.support.forms import submit_form
 
@@ -109,6 +120,24 @@ def test_a_subclass_can_list_distinct_jobs(admin, monkeypatch, query):
     job = make_job("failed", args=["needle"])
 
     assert shown_ids(admin.get(LIST + query)) == [job.pk]
+
+
+def test_a_subclass_with_a_join_lists_and_passes_on_each_job_once(admin, monkeypatch):
+    job, seen, original = make_job("failed"), [], JobAdmin.get_queryset
+    for version in (1, 2, 3):
+        make_attempt(job, version)
+
+    def export(model_admin, request, queryset):
+        seen.extend((each.pk, each.failures) for each in queryset)
+
+    monkeypatch.setattr(JobAdmin, "actions", [export])
+    monkeypatch.setattr(
+        JobAdmin, "get_queryset", lambda *arguments: original(*arguments).annotate(failures=Count("failed_attempts"))
+    )
+
+    run_action(admin, "export", job)
+
+    assert seen == [(job.pk, 3)] and shown_ids(admin.get(LIST)) == [job.pk]
 
 
 @pytest.mark.parametrize(("query", "matching"), [("?queue=slow", "3+"), ("?queue=slow&everywhere=1", "6")])

@@ -16,7 +16,7 @@ import pytest
 from django.contrib.admin import site
 from django.core.management import call_command
 from django.db import transaction
-from django.db.models import Q
+from django.db.models import Count, Q
 from django.utils import timezone
 
 from django_pgqueue.models import Job, JobQuerySet
@@ -65,6 +65,8 @@ ADMIN_QUERYSETS = {
     "exclude": lambda jobs: jobs.exclude(task_path=PATHS[0]).exclude(status="cancelled"),
     "tasks": lambda jobs: jobs.filter(task_path__in=PATHS[:3]),
     "subquery": lambda jobs: jobs.filter(pk__in=Job.objects.filter(failed_attempts__fingerprint="OSError")),
+    "distinct": lambda jobs: jobs.filter(failed_attempts__fingerprint="OSError").distinct(),
+    "aggregate": lambda jobs: jobs.annotate(errors=Count("failed_attempts")).filter(errors__lt=2),
     "prefetch": lambda jobs: jobs.prefetch_related("failed_attempts"),
 }
 
