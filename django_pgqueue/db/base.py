@@ -128,7 +128,7 @@ def unpooled_copy(connection: BaseDatabaseWrapper) -> BaseDatabaseWrapper:
     return copy
 
 
-def atomic(using: str, *, savepoint: bool = True) -> transaction.Atomic:
+def atomic(using: str, *, savepoint: bool = True, durable: bool = False) -> transaction.Atomic:
     """
     Return ``transaction.atomic()`` for a block of ours that may be rolled back on the project's connection.
 
@@ -138,7 +138,7 @@ def atomic(using: str, *, savepoint: bool = True) -> transaction.Atomic:
     connection = django.db.connections[using]
     if not connection.in_atomic_block:
         connection.cursor().close()
-    return transaction.atomic(using, savepoint=savepoint)
+    return transaction.atomic(using, savepoint=savepoint, durable=durable)
 
 
 def is_outside_transaction(connection: BaseDatabaseWrapper) -> bool:

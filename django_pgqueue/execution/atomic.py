@@ -26,7 +26,7 @@ from psycopg.pq import ConnStatus
 
 from django_pgqueue.core import clock
 from django_pgqueue.core.outcomes import Claim, Succeeded
-from django_pgqueue.db.base import is_session_in_transaction, require_postgresql, run_unwrapped
+from django_pgqueue.db.base import atomic, is_session_in_transaction, require_postgresql, run_unwrapped
 from django_pgqueue.db.fence import FENCE_OF_ONE, fences
 from django_pgqueue.db.finalize import success_statement
 from django_pgqueue.db.running import WRITABLE_SQL
@@ -105,7 +105,7 @@ def atomically(
         connection.rollback()  # Django's connection setup queries have opened a transaction.
         connection.set_autocommit(True)
     try:
-        with transaction.atomic(using=database, durable=True):
+        with atomic(database, durable=True):
             transaction.on_commit(mark_committed, using=database)  # Runs before the task's callbacks.
             start = _start(connection, claim)
             pgconn = connection.connection.pgconn

@@ -9,13 +9,13 @@ import threading
 from contextlib import closing
 
 import psycopg
-from django.db import connections, transaction
+from django.db import connections
 
 from django_pgqueue.core.job_result import Progress
 from django_pgqueue.core.names import session_name
 from django_pgqueue.core.outcomes import Claim
 from django_pgqueue.core.text import one_line
-from django_pgqueue.db.base import ERRORS
+from django_pgqueue.db.base import ERRORS, atomic
 from django_pgqueue.db.batches import bounded_waits
 from django_pgqueue.db.client.connection import Session
 from django_pgqueue.db.running import store_progress, store_unlocked_progress
@@ -36,7 +36,7 @@ def store_last(database: str, claim: Claim, progress: Progress) -> None:
     if connection.needs_rollback:  # writing the outcome will report this
         return
     try:
-        with transaction.atomic(using=database), bounded_waits(connection, LOCK_TIMEOUT_MILLISECONDS):
+        with atomic(database), bounded_waits(connection, LOCK_TIMEOUT_MILLISECONDS):
             store_progress(connection, claim, progress)
     except ERRORS as error:
         log_not_stored(claim, error)
