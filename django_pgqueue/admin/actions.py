@@ -12,7 +12,7 @@ Permissions are checked both when an action is offered and when it is submitted.
 
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, TypeVar
 
 from django import forms
 from django.contrib import admin, messages
@@ -21,7 +21,7 @@ from django.contrib.admin.templatetags.admin_urls import add_preserved_filters
 from django.contrib.admin.utils import unquote
 from django.contrib.auth import get_permission_codename
 from django.core.exceptions import PermissionDenied
-from django.db import IntegrityError, models
+from django.db import IntegrityError, connections, models
 from django.db.models.functions import Now
 from django.http import HttpRequest, HttpResponse, HttpResponseNotAllowed, HttpResponseRedirect
 from django.template.response import TemplateResponse
@@ -33,7 +33,7 @@ from django.views.decorators.debug import sensitive_post_parameters
 
 from django_pgqueue.core import edit_warnings
 from django_pgqueue.core.backends import backends_in
-from django_pgqueue.core.formatting import AtLeast
+from django_pgqueue.core.formatting import AtLeast, format_count
 from django_pgqueue.core.states import Status
 from django_pgqueue.db.base import atomic
 from django_pgqueue.exceptions import JobBusy, JobKeyHeld
@@ -53,6 +53,7 @@ from django_pgqueue.models.querysets import (
     times_to_keep,
 )
 
+from . import matching_jobs
 from .action_forms import ActionForm, EditForm, MoveForm, RequeueForm, RescheduleForm
 from .action_labels import (
     ACTIONS,
@@ -96,6 +97,7 @@ from .transactions import View
 CONFIRMATION_THRESHOLD = 20  # more selected jobs than this require confirmation
 ACTION_FIELDS = ("action", "CHANGE_FORM-action")  # in the change list, and on the job page (Django 6.1+)
 ACTIONS_ARE_ON_PAGES = hasattr(admin, "ActionLocation")
+CHANGELIST = "pgqueue_changelist"  # an attribute of the request
 HAVE_FORMS = (EDIT, EDIT_WAITING, MOVE, RESCHEDULE)
 # These are not in the list's menu. A subclass removes them by removing the other action.
 EDITS = {EDIT.name: REQUEUE.name, EDIT_WAITING.name: CANCEL.name}
@@ -514,32 +516,48 @@ class JobActionsAdmin(ReadOnlyAdmin):
         if counted is None:
             self.message_user(request, TOO_MANY_TO_SEARCH, messages.ERROR)
             return None
-        matching, ids = counted
+        ids = counted.ids
         # Which jobs a move or a new time changes depends on the form.
         jobs = Job.objects.using(self.database).filter(has_id(ids)).dry_run()
         outcome = Changed(len(ids), 0, 0) if action in HAVE_FORMS else getattr(jobs, action.name)()
-        is_capped = is_capped_count(len(ids))
-        may_have_more_cancelled = is_capped and request.GET.get("status") != Status.FAILED
-        if action is REQUEUE and (may_have_more_cancelled or times_to_keep(jobs)):
+        is_capped = is_capped_count(len(ids)) or counted.ran_out_of_time
+        may_have_more_cancelled = is_capped and Status.CANCELLED in analyze(queryset).statuses
+        if offers_keep_time := action is REQUEUE and (may_have_more_cancelled or times_to_keep(jobs)):
             form.offer_keep_time(str(KEEP_TIME))
+        changing = AtLeast(outcome.changed) if is_capped else outcome.changed
         context = {
             **self.page_context(request, action.title),
             "action": action,
             "form": form,
             "select_across": selects_across(request),
             "selected": selected_ids(request)[:1] if selects_across(request) else selected_ids(request),
-            "matching": matching,
-            "changing": AtLeast(outcome.changed) if is_capped else outcome.changed,
+            "matching": counted.total,
+            "matching_text": _count_text(counted.total),
+            "changing": changing,
+            "changing_text": _count_text(changing),
+            "ran_out_of_time": counted.ran_out_of_time,
+            "is_large": is_capped,
+            # ATOMIC_REQUESTS applies to an action that a subclass has replaced.
+            "commits_batches": not connections[self.database].in_atomic_block,
             "can_change": is_capped or bool(outcome),
             "key_held": outcome.key_held,
-            "conditions": changelist.conditions() if changelist else [],
             "exceeds_list": selects_across(request) and OLDER_VAR in request.GET,
             "list_url": back_url,
         }
+        if changelist:
+            context["conditions"] = [*changelist.conditions(), *matching_jobs.errors(self, request, self.database, ids)]
+            is_ours = getattr(type(self), action.name) is getattr(JobActionsAdmin, action.name)
+            if is_capped and is_ours and action not in HAVE_FORMS and not offers_keep_time:
+                context["command"] = matching_jobs.command_html(changelist, action.name)
         return TemplateResponse(request, "admin/django_pgqueue/job/confirm.html", context)
 
+    def get_changelist_instance(self, request: HttpRequest) -> Any:
+        """Keep the list for a confirmation, because building it again would repeat its search."""
+        changelist = vars(request)[CHANGELIST] = super().get_changelist_instance(request)
+        return changelist
+
     def _changelist(self, request: HttpRequest) -> JobChangeList:
-        return cast(JobChangeList, self.get_changelist_instance(request))
+        return vars(request).get(CHANGELIST) or self.get_changelist_instance(request)
 
     def _job_url(self, request: HttpRequest, object_id: str, page: str = "change") -> str:
         return self._with_filters(request, self.url(page, object_id))
@@ -578,6 +596,10 @@ def _needs_confirmation(request: HttpRequest, jobs: models.QuerySet, action: Act
     if action in HAVE_FORMS or selects_across(request) or len(selected_ids(request)) > CONFIRMATION_THRESHOLD:
         return True
     return action is REQUEUE and bool(times_to_keep(jobs))
+
+
+def _count_text(count: int) -> int | str:
+    return format_count(count) if isinstance(count, AtLeast) else count
 
 
 def _is_confirmed(request: HttpRequest) -> bool:

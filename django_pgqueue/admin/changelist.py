@@ -6,7 +6,8 @@ newest jobs. Pending and blocked jobs are listed in the order in which they will
 the jobs that the list would show anyway.
 
 Counts stop at COUNTED_ROWS. The status tabs count done and blocked jobs among the newest NEWEST_ROWS jobs, and other
-statuses through their partial indexes. A count that may be too low gets a plus sign, or is hidden if it is zero.
+statuses through their partial indexes. A count that may be too low gets a plus sign, or is hidden if it is zero or of
+done jobs.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
@@ -46,10 +47,12 @@ from .rendering.display import datetime_html, duration_in_words
 COUNTED_ROWS = 10_000
 NEWEST_ROWS = 10_000
 PINNED_ROWS = 15  # per status, leaving room for the newest jobs on the first page
-INDEXED_FILTERS = {"error", "fingerprint", "dependencies_of", "depends_on"}
+INDEXED_FILTERS = {"dependencies_of", "depends_on"}
+ERROR_FILTERS = {"error", "fingerprint"}
 EVERYWHERE_VAR = "everywhere"  # query parameter: search all jobs, not only the newest
 SEARCH_SECONDS = 5.0  # with OLDER_VAR
 ACTION_SEARCH_SECONDS = 15.0  # for an action on all matches of such a search
+ERROR_COUNT_SECONDS = 2.0  # for the confirmation of an action on all dead letters with an error
 
 
 # Without ORDER BY, the planner may choose a sequential scan, expecting early matches at the start of the table, where
@@ -100,8 +103,16 @@ class Access(Enum):
     SCAN = auto()  # a search from the newest job backward, as far as `reach_of` the request
 
 
-def count_in(parts: Iterable[models.QuerySet], statuses: Collection[str]) -> tuple[int, list[int]]:
-    """Return the number of jobs in *parts*, and the IDs of those in *statuses*. Both stop at COUNTED_ROWS."""
+class Counted(NamedTuple):
+    """A number of jobs, and the IDs of those to which an action applies. Both stop at COUNTED_ROWS."""
+
+    total: int
+    ids: list[int]
+    ran_out_of_time: bool = False
+
+
+def count_in(parts: Iterable[models.QuerySet], statuses: Collection[str]) -> Counted:
+    """Count the jobs in *parts*, for an action on those in *statuses*."""
     total = 0
     ids: list[int] = []
     for part in parts:
@@ -111,7 +122,7 @@ def count_in(parts: Iterable[models.QuerySet], statuses: Collection[str]) -> tup
             ids += table.first_ids(part.filter(status__in=statuses), COUNTED_ROWS - len(ids))
         if len(ids) == COUNTED_ROWS:
             break
-    return capped(total, COUNTED_ROWS), ids
+    return Counted(capped(total, COUNTED_ROWS), ids)
 
 
 def is_capped_count(count: int) -> bool:
@@ -161,6 +172,9 @@ def access_for(jobs: models.QuerySet, query: Mapping[str, Any]) -> Access:
         return Access.INDEX_RANGE
     if not (status or filters) or Search(query.get(SEARCH_VAR, "")).is_indexed or filters & INDEXED_FILTERS:
         return Access.FILTERED_INDEX
+    if filters & ERROR_FILTERS:  # No index has the errors, so each dead letter takes a lookup.
+        dead_letters = _split(table.whole_table(jobs), index_ranges(Status.FAILED, jobs.db))
+        return Access.SCAN if _count(dead_letters, table.SLICE_ROWS + 1) > table.SLICE_ROWS else Access.FILTERED_INDEX
     if has_index:
         # Scattered rows cost more to fetch than a slice does, unless the index covers all filtered columns.
         is_covered = status == Status.FAILED and filters <= {"queue", "task", "since", *DATE_PARAMETERS}
@@ -386,14 +400,15 @@ class JobChangeList(ChangeList):
             # Django's result_list would repeat the search without a limit.
             self.result_list = self._paginator.rows(0, self.result_count)
         # With USE_THOUSAND_SEPARATOR, Django would treat the plus sign as a digit when grouping.
-        if self.paginator.is_capped and number_format(self.result_count).isdigit():
+        # An empty list needs none, because its notice says how far the search has got.
+        if self.paginator.is_capped and self.result_count and number_format(self.result_count).isdigit():
             self.result_count = AtLeast(self.result_count)
 
-    def count(self, jobs: models.QuerySet, statuses: Collection[str]) -> tuple[int, list[int]] | None:
+    def count(self, jobs: models.QuerySet, statuses: Collection[str]) -> Counted | None:
         """
         Like `count_in` for the filtered *jobs*, but the number is `AtLeast` if it would mean reading the table.
 
-        Return ``None`` if the search for those in *statuses* runs out of time.
+        Return ``None`` if a search for those in *statuses* runs out of time, so that the action would too.
         """
         if self._paginator.access is Access.INDEX_RANGE:
             wanted = set(statuses) & set(stored_statuses(self.params["status"]))
@@ -402,6 +417,10 @@ class JobChangeList(ChangeList):
         analysis = analyze(jobs)
         if self._paginator.access is Access.FILTERED_INDEX and analysis.is_selective and analysis.listed_ids is None:
             return count_in([jobs.order_by()], statuses)
+        if self._paginator.access is Access.SCAN and analysis.filters_by_error:  # These are all dead letters.
+            ids, is_partial, _ = scan(jobs, COUNTED_ROWS, EVERYWHERE._replace(seconds=ERROR_COUNT_SECONDS))
+            total = AtLeast(len(ids)) if is_partial else capped(len(ids), COUNTED_ROWS)
+            return Counted(total, ids, is_partial) if Status.FAILED in statuses else Counted(total, [])
         applicable = jobs.filter(status__in=statuses)
         reach = reach_of_action(applicable, is_timed=self._older is not None)
         ids, is_partial, _ = scan(applicable, COUNTED_ROWS, reach)
@@ -413,7 +432,7 @@ class JobChangeList(ChangeList):
             counts_all = EVERYWHERE_VAR in self.params or analysis.listed_ids is not None
             done = scan(jobs.filter(status=Status.DONE), COUNTED_ROWS, EVERYWHERE if counts_all else NEWEST)
         total = min(len({*ids, *others, *done.ids}), COUNTED_ROWS)
-        return AtLeast(total) if done.is_partial else capped(total, COUNTED_ROWS), ids
+        return Counted(AtLeast(total) if done.is_partial else capped(total, COUNTED_ROWS), ids)
 
     def tabs(self) -> Iterator[Tab]:
         """Yield the "All" tab and one tab per status. Counts are shown only if no other filter is active."""
@@ -425,7 +444,7 @@ class JobChangeList(ChangeList):
             if status == Status.BLOCKED and current != status and _is_exactly_zero(counts.get(status)):
                 continue  # most projects use neither concurrency groups nor dependencies
             url = self.get_query_string({"status": status.value}, remove=["p"])
-            yield Tab(str(status.label), _tab_count(counts.get(status)), url, current == status)
+            yield Tab(str(status.label), _tab_count(status, counts.get(status)), url, current == status)
 
     def subtabs(self) -> list[Tab]:
         """Return a tab for each way to narrow the listed status, after one for all its jobs."""
@@ -493,7 +512,8 @@ def _is_exactly_zero(count: int | None) -> bool:
     return count == 0 and not isinstance(count, AtLeast)
 
 
-def _tab_count(count: int | None) -> str:
-    if count is None or (count == 0 and isinstance(count, AtLeast)):
+def _tab_count(status: Status, count: int | None) -> str:
+    # How many of the newest jobs are done says nothing about the history.
+    if count is None or (isinstance(count, AtLeast) and (count == 0 or status == Status.DONE)):
         return ""
     return format_count(count)

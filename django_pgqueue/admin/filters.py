@@ -3,9 +3,6 @@ Filters for the job list.
 
 No filter reads the whole job table. Choices come from settings, the apps' tasks, indexes and the newest jobs; any
 other value can still be given in the URL.
-
-Errors are stored with the attempts, so the two error filters consider only the newest dead letters, as the dead letter
-page does.
 """
 
 from collections import Counter, defaultdict
@@ -33,7 +30,7 @@ from django_pgqueue.functions import OwnRowSubquery
 from django_pgqueue.models import Job
 from django_pgqueue.models.dependencies import dependencies_of, dependents_of
 from django_pgqueue.models.finding import table
-from django_pgqueue.models.search import is_id
+from django_pgqueue.models.search import is_id, with_last_error
 from django_pgqueue.models.statuses import STATES, IndexRange, in_any, index_ranges
 from django_pgqueue.models.task_paths import task_paths
 
@@ -313,7 +310,7 @@ class TimeFilter(MenuFilter):
 
 
 class ErrorFilter(ExactFilter):
-    """Filters by the error class of the last attempt. Offers choices only when listing failed jobs."""
+    """Filters dead letters by the class of their last error. Offers choices only when listing failed jobs."""
 
     title = _("error")
     parameter_name = "error"
@@ -330,7 +327,7 @@ class ErrorFilter(ExactFilter):
         return {value: value.removeprefix("builtins.") for value in values}
 
     def matching(self, queryset: models.QuerySet, value: str) -> models.QuerySet:
-        return dead_letters.filter_by_last_attempt(queryset, self.column, value)
+        return with_last_error(queryset.filter(status=Status.FAILED), self.column, value)
 
 
 class FingerprintFilter(ErrorFilter):

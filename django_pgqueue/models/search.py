@@ -25,7 +25,7 @@ from django_pgqueue.functions import OwnRowExpression, OwnRowSubquery
 
 from .calls import CALL_COLUMNS, PREVIEW_BYTES, UNREADABLE, Call, call_of, with_json_text
 from .finding import table
-from .finding.analysis import WithAttempt, analyze
+from .finding.analysis import LastError, analyze
 from .finding.hints import by_ids
 from .finding.lists import EVERYWHERE, NEWEST, Reach, SearchResult, scan
 from .finding.reader import newest_done_jobs
@@ -214,9 +214,8 @@ def with_last_error(jobs: models.QuerySet, column: str, value: str) -> models.Qu
         is_short_name = "." not in value
         return Q(EndsWith(text, f".{value}") if is_short_name else Exact(text, value))
 
-    if without_attempts in value.split(","):
-        return jobs.filter(has_value(found))
-    return jobs.filter(WithAttempt(has_value(found), has_value(models.F(column))))
+    attempt = None if without_attempts in value.split(",") else has_value(models.F(column))
+    return jobs.filter(LastError(has_value(found), attempt))
 
 
 def is_id(text: str) -> bool:

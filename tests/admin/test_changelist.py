@@ -12,7 +12,6 @@ from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
 
 from django_pgqueue.admin import JobAdmin, changelist, filters
-from django_pgqueue.admin.job_pages import dead_letters
 from django_pgqueue.models import Job
 from django_pgqueue.models.finding import table
 from tests.support.admin_pages import (
@@ -174,7 +173,7 @@ def test_capped_count_has_plus_sign(admin, monkeypatch):
 
     assert tabs["pending"] == "3+"
     assert tabs["failed"] == "1"
-    assert tabs["done"] == "1+"  # one of the newest six jobs
+    assert tabs["done"] == ""  # That one of the newest six jobs is done says nothing about the others.
     assert tabs["blocked"] == ""  # unknown
 
 
@@ -263,19 +262,6 @@ def test_error_filters_match_last_attempt(admin):
     assert shown_ids(by_both) == []
     assert filter_choices(by_class)["error"] == ["All", "OSError", "shop.Declined"]
     assert "error" not in filter_choices(admin.get(LIST))
-
-
-@pytest.mark.parametrize("apart", [0, 1])
-def test_error_filter_covers_only_newest_dead_letters(admin, monkeypatch, apart):
-    monkeypatch.setattr(dead_letters, "SCANNED_JOBS", 2)
-    now = timezone.now()
-    jobs = [make_job("failed", finished_at=now + timedelta(seconds=number * apart)) for number in range(4)]
-    for job in jobs:
-        make_attempt(job)
-
-    response = admin.get(LIST + "?status=failed&error=builtins.OSError")
-
-    assert shown_ids(response) == [jobs[3].pk, jobs[2].pk]
 
 
 @pytest.mark.parametrize(

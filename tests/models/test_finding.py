@@ -29,6 +29,10 @@ def _small_steps(monkeypatch):
     monkeypatch.setattr(reader, "MAX_KEPT_IDS", 8)
 
 
+def by_error(jobs):
+    return with_last_error(jobs, "fingerprint", "unknown")
+
+
 def candidates(jobs):
     analyzed = analysis.analyze(jobs)
     return reader.Reader(analyzed, strategies.choose(analyzed)).candidates(0, 9).candidates
@@ -169,6 +173,11 @@ def test_cancelling_a_statement_still_stops_the_action(timeout):
         (lambda jobs: jobs.filter(job_key="a", status="pending"), {}, "STATUS"),
         (lambda jobs: jobs.exclude(status="done"), {}, "STATUS"),
         (lambda jobs: with_last_error(jobs.filter(status="failed"), "error_class", "Error"), {}, "STATUS"),
+        (lambda jobs: by_error(jobs.filter(status="failed")), {"only_newest": True}, "DEAD_LETTERS"),
+        (lambda jobs: by_error(jobs.filter(status="failed")), {"is_timed": True}, "DEAD_LETTERS"),
+        (lambda jobs: by_error(jobs.filter(status="failed", pk=1)), {"is_timed": True}, "ID"),
+        (lambda jobs: by_error(jobs), {"is_timed": True}, "TABLE"),
+        (lambda jobs: jobs.filter(status="failed"), {"is_timed": True}, "STATUS"),
         (lambda jobs: with_last_error(jobs.filter(task_path="shop.a"), "error_class", "Error"), {}, "ERROR"),
         (lambda jobs: jobs.filter(task_path="shop.a", job_key="a"), {}, "TASK"),
         (lambda jobs: jobs.filter(task_path="shop.a"), {"only_newest": True}, "TASK"),

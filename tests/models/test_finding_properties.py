@@ -89,6 +89,7 @@ def shrink_steps(monkeypatch, random):
         "models.finding.reader.unless_timed_out": [sometimes_time_out],
         "models.finding.actions.unless_timed_out": [sometimes_time_out],
         "admin.changelist.SEARCH_SECONDS": [0, 0, 3600],
+        "admin.changelist.ERROR_COUNT_SECONDS": [0, 3600],
         "admin.changelist.ACTION_SEARCH_SECONDS": [3600],
         "admin.changelist.COUNTED_ROWS": [counted_rows],
         "admin.changelist.CappedPaginator.limit": [counted_rows],
@@ -253,7 +254,7 @@ def draw_admin_list(random, jobs, monkeypatch):
         (
             "fingerprint",
             [*ERRORS, "unknown"],
-            0.1,
+            0.2,
             lambda job, name: job.status == "failed" and has_last_error(job, name),
         ),
         ("from", [day_of(jobs[100])], 0.1, lambda job, day: day_of(job) >= day),

@@ -12,7 +12,6 @@ from operator import attrgetter
 from typing import NamedTuple
 from urllib.parse import urlencode
 
-from django.db import connections, models
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.utils.safestring import SafeString
 from django.utils.text import Truncator
@@ -24,7 +23,7 @@ from django_pgqueue.core.formatting import AtLeast, format_count
 from django_pgqueue.core.states import Status
 from django_pgqueue.db.base import Connection, fetch
 from django_pgqueue.db.monitoring import statistics
-from django_pgqueue.models.search import UNKNOWN_FINGERPRINT, with_last_error
+from django_pgqueue.models.search import UNKNOWN_FINGERPRINT
 from django_pgqueue.models.statuses import index_scans
 from django_pgqueue.models.task_paths import exact_name
 
@@ -100,16 +99,6 @@ SELECT task_path,
        LIMIT 1
   ) AS example ON TRUE
  ORDER BY is_preferred DESC, jobs DESC, last_at DESC, task_path, fingerprint
-"""
-
-# The newest dead letter outside the scanned window.
-TOO_OLD_SQL = """
-SELECT finished_at, id
-  FROM django_pgqueue_job
- WHERE status = 'failed'
- ORDER BY finished_at DESC, id DESC
-OFFSET %(scanned)s
- LIMIT 1
 """
 
 ERROR_CLASSES_SQL = """
@@ -212,14 +201,6 @@ def _with_permitted_messages(found: list[Cause], read_calls: CallReader) -> list
         group._replace(message=calls[group.example_id].scrub(group.message) if group.example_id in calls else "")
         for group in found
     ]
-
-
-def filter_by_last_attempt(jobs: models.QuerySet, column: str, value: str) -> models.QuerySet:
-    """Filter *jobs* to the newest dead letters whose last attempt has *value* in *column*."""
-    if too_old := fetch(connections[jobs.db], TOO_OLD_SQL, {"scanned": SCANNED_JOBS}):
-        [(timestamp, job_id)] = too_old
-        jobs = jobs.filter(finished_at__gte=timestamp).exclude(finished_at=timestamp, pk__lte=job_id)
-    return with_last_error(jobs.filter(status=Status.FAILED), column, value)
 
 
 def error_classes(connection: Connection) -> list[str]:

@@ -38,10 +38,10 @@ _PLAIN_EXPRESSIONS = (
 )
 
 
-class WithAttempt(OwnRowExpression, expressions.ExpressionWrapper):
-    """A *condition* that a job can meet only if it has a failed attempt that meets the condition *attempt*."""
+class LastError(OwnRowExpression, expressions.ExpressionWrapper):
+    """A *condition* on a job's last failed attempt. With *attempt*, a match has a failed attempt that meets that."""
 
-    def __init__(self, condition: models.Q, attempt: models.Q) -> None:
+    def __init__(self, condition: models.Q, attempt: models.Q | None) -> None:
         super().__init__(condition, models.BooleanField())
         self.attempt = attempt
 
@@ -53,6 +53,7 @@ class Analysis(NamedTuple):
     statuses: frozenset[str]
     done_tasks: frozenset[str] | None  # The paths that done jobs can have. None if any, and empty if none is done.
     names_a_task: bool
+    filters_by_error: bool
     attempt: models.Q | None  # a condition that one of each job's failed attempts meets
     listed_ids: frozenset[int] | None  # to which `has_id` has limited the jobs
     id_bounds: tuple[int, int]  # the lowest and highest possible ID
@@ -68,9 +69,11 @@ class Analysis(NamedTuple):
 
 
 def analyze(jobs: models.QuerySet) -> Analysis:
-    query, where = jobs.query, jobs.query.where
+    query: Any = jobs.query
+    where = query.where
     required = list(_required(where))
     lists = [node.rhs.ids for node in where.children if _is_required_list(where, node)]
+    errors = [node.lhs for node in required if _is_last_error(node)]
     statuses = _possible_values(where, partial(_statuses, jobs))
     done_tasks = _possible_values(where, partial(_done_tasks, jobs))
     is_shaped = query.is_sliced or query.combinator or query.distinct_fields or query.group_by or query.extra_tables
@@ -79,7 +82,8 @@ def analyze(jobs: models.QuerySet) -> Analysis:
         statuses=frozenset(Status.values if statuses is None else statuses),
         done_tasks=None if done_tasks is None else frozenset(done_tasks),
         names_a_task=any(_compared_values(jobs, node, "task_path") for node in where.leaves()),
-        attempt=next((node.lhs.attempt for node in required if _is_about_attempt(node)), None),
+        filters_by_error=bool(errors),
+        attempt=next((error.attempt for error in errors if error.attempt is not None), None),
         listed_ids=reduce(frozenset.intersection, lists) if lists else None,
         id_bounds=_id_bounds([node for node in required if _column(jobs, node) == "id"]),
         gives_ids=_is_given(jobs, "id"),
@@ -203,8 +207,8 @@ def _is_required_list(where: WhereNode, node: Any) -> bool:
     return is_list and where.connector == AND and not where.negated and any(node is each for each in where.children)
 
 
-def _is_about_attempt(node: Any) -> bool:
-    return isinstance(getattr(node, "lhs", None), WithAttempt)
+def _is_last_error(node: Any) -> bool:
+    return isinstance(getattr(node, "lhs", None), LastError)
 
 
 # Rewriting the filters
@@ -234,4 +238,13 @@ def without_listed_ids(jobs: Jobs) -> Jobs:
     jobs = jobs.all()
     where = jobs.query.where
     where.children = [node for node in where.children if not _is_required_list(where, node)]
+    return jobs
+
+
+def without_last_error(jobs: Jobs) -> Jobs:
+    """Return *jobs*, and those that differ only in their last error."""
+    jobs = jobs.all()
+    where = jobs.query.where
+    errors = [node for node in _required(where) if _is_last_error(node)]
+    where.children = [node for node in where.children if not any(node is each for each in errors)]
     return jobs

@@ -64,8 +64,8 @@ def scan(
 ) -> SearchResult:
     """Return up to *limit* matches of *find* in *jobs*. If *are_rows_cheap* for it, slices replace dense candidates."""
     analysis = analyze(jobs)
-    reader = Reader(analysis, choose(analysis, only_newest=not reach.everywhere), newest_first=True)
-    return _scan(reader, limit, reach, find, are_rows_cheap)
+    strategy = choose(analysis, only_newest=not reach.everywhere, is_timed=reach.seconds < inf)
+    return _scan(Reader(analysis, strategy, newest_first=True), limit, reach, find, are_rows_cheap)
 
 
 def _scan(reader: Reader, limit: int | None, reach: Reach, find: Finder, are_rows_cheap: bool) -> SearchResult:

@@ -14,7 +14,7 @@ from django_pgqueue.db.base import PLANNER_SETTINGS_SQL, execute, fetch, sqlstat
 from django_pgqueue.models.statuses import in_statuses, index_scans, undoing_settings
 
 from . import table
-from .analysis import Analysis, without_status_indexes
+from .analysis import Analysis, without_last_error, without_status_indexes
 from .hints import BITMAP_SETTINGS_SQL, analyzed_by_ids
 from .strategies import Strategy
 
@@ -101,7 +101,9 @@ class Reader:
         return sorted({*kept, *done}, key=self._position)[:count] if self._has_kept_all or len(kept) == count else None
 
     def _not_done(self, start: int) -> list[int]:
-        jobs = table.unordered(self.analysis.jobs).filter(in_statuses(self.analysis.statuses - {Status.DONE}))
+        jobs = table.unordered(self.analysis.jobs)
+        jobs = without_last_error(jobs) if self.strategy is Strategy.DEAD_LETTERS else jobs
+        jobs = jobs.filter(in_statuses(self.analysis.statuses - {Status.DONE}))
         # With the plain ID, the planner could read the primary key instead.
         jobs = jobs.annotate(pgqueue_position=models.F("pk") * self._sign).order_by("pgqueue_position")
         positions = jobs.filter(pgqueue_position__gte=self._position(start)).values_list("pgqueue_position", flat=True)

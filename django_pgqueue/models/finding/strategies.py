@@ -16,6 +16,7 @@ MAX_TASKS = 50  # Each step reads the index of done jobs once for each.
 class Strategy(Enum):
     """See `choose`."""
 
+    DEAD_LETTERS = auto()
     ID_LIST = auto()
     ID = auto()
     KEY = auto()
@@ -32,13 +33,17 @@ class Strategy(Enum):
         return self not in (Strategy.ID, Strategy.KEY, Strategy.PROJECTS_INDEX, Strategy.TABLE)
 
 
-def choose(analysis: Analysis, *, first_read: models.QuerySet | None = None, only_newest: bool = False) -> Strategy:
+def choose(
+    analysis: Analysis, *, first_read: models.QuerySet | None = None, only_newest: bool = False, is_timed: bool = False
+) -> Strategy:
     """
     Return the first strategy that applies.
 
     ==============  ===================================================  ============================================
     Strategy        Applies if                                           Reads
     ==============  ===================================================  ============================================
+    DEAD_LETTERS    An *only_newest* or timed search by last error, not  Like STATUS, but each step reads the errors
+                    among done jobs, and with neither ID nor key         of its own jobs, so that it can stop
     TABLE           *only_newest* jobs are searched, and no task named   Slices of the table, rather than the backlog
     ID_LIST         `has_id` lists the IDs, as after a text search       Those rows
     ID              ``pk=`` or ``pk__in=``                               The primary key
@@ -52,9 +57,14 @@ def choose(analysis: Analysis, *, first_read: models.QuerySet | None = None, onl
     ==============  ===================================================  ============================================
 
     Actions and ``pgqueue list`` pass *first_read*, and the admin's lists pass *only_newest* until the user searches on.
+    Then they are timed, and so is a confirmation's count by error.
+
     EVERY_ID is never chosen here. The reader changes to it, and takes each remaining job for a candidate, after a
-    statement timeout or if more than MAX_KEPT_IDS matches aren't done.
+    statement timeout or if more than MAX_KEPT_IDS candidates aren't done.
     """
+    is_by_error = analysis.filters_by_error and Status.DONE not in analysis.statuses and not analysis.is_selective
+    if is_by_error and (only_newest or is_timed):
+        return Strategy.DEAD_LETTERS
     if only_newest and not analysis.names_a_task:
         return Strategy.TABLE
     if analysis.listed_ids is not None:
@@ -63,12 +73,13 @@ def choose(analysis: Analysis, *, first_read: models.QuerySet | None = None, onl
         return Strategy.ID
     if analysis.gives_key:
         return Strategy.KEY
-    if Status.DONE not in analysis.statuses or analysis.done_tasks == set():
+    if Status.DONE not in analysis.statuses or analysis.done_tasks == frozenset():
         return Strategy.STATUS
     if analysis.attempt is not None:
         return Strategy.ERROR
     has_few_tasks = analysis.done_tasks is not None and len(analysis.done_tasks) <= MAX_TASKS
-    indexes = done_jobs.indexes(connections[analysis.jobs.db]) if has_few_tasks or first_read is not None else set()
+    needs_indexes = has_few_tasks or first_read is not None
+    indexes = done_jobs.indexes(connections[analysis.jobs.db]) if needs_indexes else set()
     if first_read is not None and _uses_projects_index(first_read, indexes):
         return Strategy.PROJECTS_INDEX
     return Strategy.TASK if has_few_tasks and done_jobs.INDEX in indexes else Strategy.TABLE

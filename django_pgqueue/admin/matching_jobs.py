@@ -1,0 +1,57 @@
+"""Describe *All matching jobs* on a confirmation page: by their error, and as a command."""
+
+from collections.abc import Iterator
+
+from django.contrib.admin import ModelAdmin
+from django.contrib.admin.views.main import ALL_VAR, ORDER_VAR, PAGE_VAR, SEARCH_VAR
+from django.http import HttpRequest
+from django.utils.text import Truncator
+from django.utils.translation import gettext
+
+from django_pgqueue.core.backends import backends_in
+from django_pgqueue.core.states import Status
+from django_pgqueue.core.text import manage_command
+from django_pgqueue.models import JobAttempt
+from django_pgqueue.models.finding.table import IdList
+
+from .changelist import ERROR_FILTERS, EVERYWHERE_VAR, JobChangeList
+from .job_pages.dead_letters import SHOWN_MESSAGE_CHARS
+from .rendering.display import copyable
+from .visible_jobs import visible_calls
+
+FLAGS = ("status", "task", "queue", "error", "fingerprint")  # the filters that commands have too
+EXAMPLES = 1_000  # jobs among which the error of each fingerprint is looked up
+
+
+def errors(job_admin: ModelAdmin, request: HttpRequest, using: str, ids: list[int]) -> Iterator[tuple[str, str]]:
+    """Yield a title and a text for each fingerprint in the URL, from one of the jobs *ids*."""
+    if not (ids and (fingerprints := request.GET.get("fingerprint"))):
+        return
+    attempts = JobAttempt.objects.using(using).filter(
+        job__in=IdList(frozenset(ids[:EXAMPLES])), fingerprint__in=fingerprints.split(",")
+    )
+    newest = attempts.order_by("fingerprint", "-job_id", "-claim_version").distinct("fingerprint")
+    examples = list(newest.values_list("job_id", "error_class", "message"))
+    calls = visible_calls(job_admin, request, [job_id for job_id, _, _ in examples])
+    for job_id, error_class, message in examples:
+        shown = Truncator(calls[job_id].scrub(message)).chars(SHOWN_MESSAGE_CHARS) if job_id in calls else ""
+        yield gettext("error"), ": ".join(filter(None, [error_class.removeprefix("builtins."), shown]))
+
+
+def command_html(changelist: JobChangeList, action_name: str) -> str:
+    """Return the command that applies an action to exactly the jobs of *changelist*, or "" if there may be none."""
+    ignored = (ALL_VAR, ORDER_VAR, PAGE_VAR, EVERYWHERE_VAR, *([] if changelist.query else [SEARCH_VAR]))
+    options = {name: str(value) for name, value in changelist.params.items() if name not in ignored}
+    backends = backends_in(changelist.root_queryset.db)
+    has_other_filters = any(not type(spec).__module__.startswith("django_pgqueue.") for spec in changelist.filter_specs)
+    is_customized = has_other_filters or changelist.root_queryset.query.has_filters()
+    if is_customized or len(backends) != 1 or not options.keys() <= set(FLAGS):
+        return ""
+    # A command splits the names of tasks and queues at commas, and strips them.
+    if any(value != value.strip() or ("," in value and name != "fingerprint") for name, value in options.items()):
+        return ""
+    if options.keys() & ERROR_FILTERS:  # A command would also take cancelled jobs.
+        options.setdefault("status", Status.FAILED.value)
+    words = f"pgqueue {action_name.replace('_', '-')}{'' if options else ' --all'}"
+    flags = {name: options[name] for name in FLAGS if name in options}
+    return copyable(manage_command(words, backend=backends[0].alias, **flags))

@@ -1,0 +1,222 @@
+"""However many dead letters there are, a list by error says where it stops, and an action on it changes them all."""
+
+import re
+import shlex
+from html import unescape
+
+import pytest
+from django.contrib.admin import SimpleListFilter
+from django.db import connection
+from django.test.utils import CaptureQueriesContext
+
+from django_pgqueue.admin import JobAdmin, changelist
+from django_pgqueue.admin.job_pages import dead_letters
+from django_pgqueue.models import Job
+from django_pgqueue.models.finding import lists, table
+from tests.commands.conftest import pgqueue  # noqa: F401
+from tests.support.admin_pages import LIST, make_attempt, make_job, make_jobs, rows_of, run_action, shown_ids, text_of
+from tests.support.app.tasks import add
+from tests.support.helpers import backend
+
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("in_english")]
+
+WARNING = "the web server may end this request"
+
+
+@pytest.fixture(autouse=True)
+def _low_caps(monkeypatch):
+    monkeypatch.setattr(table, "SLICE_ROWS", 4)
+    monkeypatch.setattr(lists, "STEP_ROWS", 2)
+    monkeypatch.setattr(changelist, "COUNTED_ROWS", 4)
+    monkeypatch.setattr(dead_letters, "SCANNED_JOBS", 4)
+
+
+def fail(error, count=1, status="failed", message="unplugged", **columns):
+    """Return the IDs of new jobs with this last *error*, newest first."""
+    jobs = [make_job(status, **columns) for _ in range(count)]
+    for job in jobs:
+        make_attempt(job, error_class=f"builtins.{error}", fingerprint=error.lower(), message=message)
+    return [job.pk for job in reversed(jobs)]
+
+
+def confirm(admin, action, query, **data):
+    return run_action(admin, action, Job(pk=0), query=query, select_across="1", **data)
+
+
+def command_on(page):
+    return [unescape(text) for text in re.findall(r"<code>manage\.py pgqueue (.*?)</code>", text_of(page))]
+
+
+@pytest.mark.parametrize("query", ["?status=failed&error=KeyError", "?fingerprint=keyerror,other"])
+@pytest.mark.parametrize("action", ["requeue", "discard"])
+def test_an_action_changes_the_dead_letters_of_any_age(admin, action, query):
+    cancelled = fail("KeyError", status="cancelled")
+    fail("KeyError", 5)
+    others = fail("OSError", 9)
+    fail("KeyError")
+
+    page = confirm(admin, action, query)
+    confirm(admin, action, query, confirmed="yes")
+
+    assert "4+ jobs will be changed." in text_of(page) and "Keep the scheduled time" not in text_of(page)
+    assert {job.pk for job in Job.objects.exclude(status="pending")} == {*cancelled, *others}
+
+
+@pytest.mark.parametrize("query", ["?status=failed&error=KeyError", "?fingerprint=keyerror"])
+def test_a_list_that_stops_early_says_so_and_continues(admin, monkeypatch, query):
+    monkeypatch.setattr(changelist, "SEARCH_SECONDS", 0)
+    older = fail("KeyError", 2)
+    fail("OSError", 9)
+
+    page, listed = admin.get(LIST + query), []
+    assert "Only the newest 4 jobs were searched." in text_of(page) and "0+" not in text_of(page)
+    while url := page.context["cl"].partial_search()["url"]:
+        listed += shown_ids(page := admin.get(LIST + url))
+
+    assert listed == older
+
+
+@pytest.mark.parametrize("others", [0, 9])
+def test_neither_done_jobs_nor_other_tasks_keep_a_cause_from_its_list(admin, others):
+    payments = fail("KeyError", 2, task_path="shop.charge")
+    fail("KeyError", others)
+    make_jobs(9, "done")
+
+    page = admin.get(f"{LIST}?status=failed&task=shop.charge&fingerprint=keyerror")
+
+    assert shown_ids(page) == payments and page.context["cl"].partial_search() is None
+
+
+def test_a_search_by_error_reads_errors_only_for_the_jobs_of_each_step(admin):
+    fail("OSError", 9)
+
+    with CaptureQueriesContext(connection) as statements:
+        admin.get(f"{LIST}?error=KeyError&older=all")
+
+    [listing] = [each["sql"] for each in statements if "pgqueue_position" in each["sql"]]
+    assert "jobattempt" not in listing
+
+
+@pytest.mark.parametrize(("newest", "summary"), [(0, "All matching jobs will be"), (1, "1+ job will be")])
+def test_a_confirmation_that_runs_out_of_time_says_so_and_still_changes_all(admin, monkeypatch, newest, summary):
+    monkeypatch.setattr(changelist, "ERROR_COUNT_SECONDS", 0)
+    ids = fail("KeyError", 2)
+    fail("OSError", 9)
+    ids += fail("KeyError", newest)
+
+    page = text_of(confirm(admin, "requeue", "?error=KeyError"))
+    confirm(admin, "requeue", "?error=KeyError", confirmed="yes")
+
+    assert summary in page and "Counting stopped" in page and "0+" not in page and 'type="submit"' in page
+    assert {job.pk for job in Job.objects.filter(status="pending")} == {*ids}
+
+
+def test_an_action_for_other_statuses_has_nothing_to_change(admin):
+    fail("KeyError", 5)
+
+    assert not confirm(admin, "hold", "?error=KeyError").context["can_change"]
+
+
+def test_a_confirmation_names_the_error_of_each_fingerprint_without_secrets(admin):
+    fail("KeyError", message="<b>no</b> hunter2hunter2", kwargs={"password": "hunter2hunter2"})
+    fail("OSError")
+    fail("TypeError")
+
+    page = text_of(confirm(admin, "discard", "?status=failed&fingerprint=keyerror,oserror"))
+
+    first, second = (text for title, text in rows_of(page, "pgqueue-impact") if title == "Error")
+    assert first.startswith("KeyError: &lt;b&gt;no") and "hunter2" not in page and second == "OSError: unplugged"
+
+
+def test_a_confirmation_does_not_quote_a_job_that_the_user_may_not_open(admin, monkeypatch):
+    fail("KeyError")
+    monkeypatch.setattr(JobAdmin, "has_view_permission", lambda self, request, obj=None: obj is None)
+
+    page = text_of(confirm(admin, "discard", "?fingerprint=keyerror"))
+
+    assert ["Error", "KeyError"] in rows_of(page, "pgqueue-impact")
+
+
+@pytest.mark.parametrize(
+    ("action", "query"),
+    [
+        ("requeue", "?error=KeyError"),
+        ("discard", ""),
+        ("discard", f"?status=failed&task={add.module_path}&queue=default&fingerprint=keyerror,x&q=&o=4"),
+        ("run_again", "?status=done"),
+    ],
+)
+def test_a_large_confirmation_shows_a_command_for_the_same_jobs(admin, pgqueue, action, query):  # noqa: F811
+    for status in ("failed", "cancelled", "done"):
+        fail("KeyError", 5, status=status)
+
+    page = confirm(admin, action, query)
+
+    [command] = command_on(page)
+    assert WARNING in text_of(page) and pgqueue(*shlex.split(command)).startswith("5 ")
+
+
+def test_a_small_confirmation_has_no_warning(admin):
+    fail("KeyError", 3)
+
+    page = confirm(admin, "requeue", "?error=KeyError")
+
+    assert "3 jobs will be changed." in text_of(page) and WARNING not in text_of(page) and not command_on(page)
+
+
+class OnlyUrgent(SimpleListFilter):
+    title = parameter_name = "urgent"
+
+    def lookups(self, request, model_admin):
+        return [("no", "no")]
+
+    def queryset(self, request, queryset):
+        return queryset if self.value() else queryset.filter(priority=0)
+
+
+@pytest.mark.parametrize(
+    ("query", "subclass"),
+    [
+        ("?status=failed&q=needle", {}),
+        ("?status=failed&from=2000-01-01", {}),
+        ("?status=failed&queue=a,b", {}),
+        ("?task=shop.a", {}),  # The form keeps the time of cancelled jobs.
+        ("?status=failed", {"get_queryset": lambda self, request: Job.objects.filter(priority=0)}),
+        ("?status=failed", {"list_filter": (*JobAdmin.list_filter, OnlyUrgent)}),
+        ("?status=failed", {"requeue": lambda *arguments: JobAdmin.__mro__[1].requeue(*arguments)}),
+    ],
+)
+def test_no_command_is_shown_if_it_could_differ(admin, monkeypatch, query, subclass):
+    fail("KeyError", 5, args=["needle"], queue_name="a,b", task_path="shop.a")
+    for name, value in subclass.items():
+        monkeypatch.setattr(JobAdmin, name, value)
+
+    page = confirm(admin, "requeue", query)
+
+    assert WARNING in text_of(page) and not command_on(page)
+
+
+def test_no_command_is_shown_for_the_jobs_of_several_backends(admin, settings):
+    settings.TASKS = {**settings.TASKS, "second": backend()}
+    fail("KeyError", 5)
+
+    assert not command_on(confirm(admin, "discard", "?status=failed"))
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize(
+    ("action", "is_replaced", "expected"),
+    [
+        ("discard", False, "you can repeat the action for the rest"),
+        ("run_again", False, "would copy those jobs again"),
+        ("discard", True, "Then no job is changed"),
+    ],
+)
+def test_the_warning_says_what_remains_of_an_ended_request(admin, monkeypatch, action, is_replaced, expected):
+    monkeypatch.setitem(connection.settings_dict, "ATOMIC_REQUESTS", True)
+    if is_replaced:
+        monkeypatch.setattr("django_pgqueue.admin.readonly.is_own_action", lambda *arguments: False)
+    fail("KeyError", 4)
+    make_jobs(4, "done")
+
+    assert expected in text_of(confirm(admin, action, ""))
