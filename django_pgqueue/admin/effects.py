@@ -195,6 +195,9 @@ class EffectAdmin(ReadOnlyAdmin):
         if form.is_valid():
             self._answer_many(request, effects, form)
             return None
+        if queryset[MAX_ANSWERED:].exists():
+            text = gettext("Only the first %(count)s effects are included. Repeat the action for the rest.")
+            self.message_user(request, text % {"count": MAX_ANSWERED}, messages.WARNING)
         context = {
             **self.page_context(request, gettext("Record the outcome of effects")),
             "form": form,

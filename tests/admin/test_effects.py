@@ -263,3 +263,13 @@ def test_the_action_answers_more_effects_than_it_shows_but_none_that_it_has_not_
 
     assert (context["count"], context["effects"]) == (3, in_doubt[:1])
     assert list(Effect.objects.all()) == in_doubt[3:]
+
+
+@pytest.mark.parametrize(("limit", "has_more"), [(3, True), (4, False)])
+def test_the_confirmation_says_if_effects_remain(admin, in_doubt, monkeypatch, limit, has_more):
+    monkeypatch.setattr("django_pgqueue.admin.effects.MAX_ANSWERED", limit)
+
+    page = admin.post(LIST, {"action": "answer_selected", "_selected_action": [0], "select_across": "1", "index": 0})
+
+    assert (f"Only the first {limit} effects are included." in page.content.decode()) == has_more
+    assert page.context["count"] == limit
