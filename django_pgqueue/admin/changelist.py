@@ -52,7 +52,7 @@ ERROR_FILTERS = {"error", "fingerprint"}
 EVERYWHERE_VAR = "everywhere"  # query parameter: search all jobs, not only the newest
 SEARCH_SECONDS = 5.0  # with OLDER_VAR
 ACTION_SEARCH_SECONDS = 15.0  # for an action on all matches of such a search
-ERROR_COUNT_SECONDS = 2.0  # for the confirmation of an action on all dead letters with an error
+ERROR_COUNT_SECONDS = 3.5  # for the confirmation of an action on all dead letters with an error
 
 
 # Without ORDER BY, the planner may choose a sequential scan, expecting early matches at the start of the table, where

@@ -2,6 +2,7 @@
 
 import re
 import shlex
+from datetime import timedelta
 from html import unescape
 
 import pytest
@@ -14,7 +15,17 @@ from django_pgqueue.admin.job_pages import dead_letters
 from django_pgqueue.models import Job
 from django_pgqueue.models.finding import lists, table
 from tests.commands.conftest import pgqueue  # noqa: F401
-from tests.support.admin_pages import LIST, make_attempt, make_job, make_jobs, rows_of, run_action, shown_ids, text_of
+from tests.support.admin_pages import (
+    LIST,
+    NOON,
+    make_attempt,
+    make_job,
+    make_jobs,
+    rows_of,
+    run_action,
+    shown_ids,
+    text_of,
+)
 from tests.support.app.tasks import add
 from tests.support.helpers import backend
 
@@ -74,6 +85,14 @@ def test_a_list_that_stops_early_says_so_and_continues(admin, monkeypatch, query
         listed += shown_ids(page := admin.get(LIST + url))
 
     assert listed == older
+
+
+@pytest.mark.parametrize("query", ["?status=failed&error=KeyError", "?error=KeyError&q=needle"])
+def test_a_list_starts_with_the_last_failures_however_old_their_jobs_are(admin, query):
+    again = [fail("KeyError", args=["needle"], finished_at=NOON + timedelta(hours=hours))[0] for hours in (3, 2, 1)]
+    fail("OSError", 9)
+
+    assert shown_ids(admin.get(LIST + query)) == (again[::-1] if "q=" in query else again)
 
 
 @pytest.mark.parametrize("others", [0, 9])

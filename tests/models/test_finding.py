@@ -173,7 +173,7 @@ def test_cancelling_a_statement_still_stops_the_action(timeout):
         (lambda jobs: jobs.filter(job_key="a", status="pending"), {}, "STATUS"),
         (lambda jobs: jobs.exclude(status="done"), {}, "STATUS"),
         (lambda jobs: with_last_error(jobs.filter(status="failed"), "error_class", "Error"), {}, "STATUS"),
-        (lambda jobs: by_error(jobs.filter(status="failed")), {"only_newest": True}, "DEAD_LETTERS"),
+        (lambda jobs: by_error(jobs.filter(status="failed")), {"only_newest": True}, "LAST_FAILED"),
         (lambda jobs: by_error(jobs.filter(status="failed")), {"is_timed": True}, "DEAD_LETTERS"),
         (lambda jobs: by_error(jobs.filter(status="failed", pk=1)), {"is_timed": True}, "ID"),
         (lambda jobs: by_error(jobs), {"is_timed": True}, "TABLE"),

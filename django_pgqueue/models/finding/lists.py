@@ -11,8 +11,8 @@ from django_pgqueue.core.states import Status
 from django_pgqueue.models.statuses import index_ranges, index_scans
 
 from . import table
-from .analysis import Analysis, analyze
-from .hints import without_done_index
+from .analysis import Analysis, analyze, without_last_error
+from .hints import analyzed_by_ids, without_done_index
 from .reader import Part, Reader, is_dense
 from .strategies import Strategy, choose
 
@@ -65,7 +65,24 @@ def scan(
     """Return up to *limit* matches of *find* in *jobs*. If *are_rows_cheap* for it, slices replace dense candidates."""
     analysis = analyze(jobs)
     strategy = choose(analysis, only_newest=not reach.everywhere, is_timed=reach.seconds < inf)
+    if strategy is Strategy.LAST_FAILED:
+        return _scan_last_failed(analysis, limit, find)
     return _scan(Reader(analysis, strategy, newest_first=True), limit, reach, find, are_rows_cheap)
+
+
+def _scan_last_failed(analysis: Analysis, limit: int | None, find: Finder) -> SearchResult:
+    """A job that has just failed may have a low ID, as after a requeue, so this goes by the time of failure."""
+    dead_letters = table.unordered(without_last_error(analysis.jobs)).order_by("-finished_at", "-pk")
+    newest = table.first_ids(dead_letters, table.SLICE_ROWS + 1)
+    candidates = list(dict.fromkeys(newest[: table.SLICE_ROWS]))  # A join may repeat a job.
+    ids: list[int] = []
+    for first in range(0, len(candidates), STEP_ROWS):
+        step = candidates[first : first + STEP_ROWS]
+        matches = set(find(analyzed_by_ids(analysis, step), None))
+        ids += [pk for pk in step if pk in matches]
+        if limit is not None and len(ids) >= limit:
+            return SearchResult(ids[:limit])
+    return SearchResult(ids, is_partial=len(newest) > table.SLICE_ROWS)
 
 
 def _scan(reader: Reader, limit: int | None, reach: Reach, find: Finder, are_rows_cheap: bool) -> SearchResult:

@@ -16,6 +16,7 @@ MAX_TASKS = 50  # Each step reads the index of done jobs once for each.
 class Strategy(Enum):
     """See `choose`."""
 
+    LAST_FAILED = auto()
     DEAD_LETTERS = auto()
     ID_LIST = auto()
     ID = auto()
@@ -42,8 +43,8 @@ def choose(
     ==============  ===================================================  ============================================
     Strategy        Applies if                                           Reads
     ==============  ===================================================  ============================================
-    DEAD_LETTERS    An *only_newest* or timed search by last error, not  Like STATUS, but each step reads the errors
-                    among done jobs, and with neither ID nor key         of its own jobs, so that it can stop
+    LAST_FAILED     *only_newest* dead letters are searched by error     A slice of their index, by time of failure
+    DEAD_LETTERS    A timed search of dead letters by error              Like STATUS, but the errors step by step
     TABLE           *only_newest* jobs are searched, and no task named   Slices of the table, rather than the backlog
     ID_LIST         `has_id` lists the IDs, as after a text search       Those rows
     ID              ``pk=`` or ``pk__in=``                               The primary key
@@ -62,9 +63,9 @@ def choose(
     EVERY_ID is never chosen here. The reader changes to it, and takes each remaining job for a candidate, after a
     statement timeout or if more than MAX_KEPT_IDS candidates aren't done.
     """
-    is_by_error = analysis.filters_by_error and Status.DONE not in analysis.statuses and not analysis.is_selective
+    is_by_error = analysis.filters_by_error and analysis.statuses == {Status.FAILED} and not analysis.is_selective
     if is_by_error and (only_newest or is_timed):
-        return Strategy.DEAD_LETTERS
+        return Strategy.LAST_FAILED if only_newest else Strategy.DEAD_LETTERS
     if only_newest and not analysis.names_a_task:
         return Strategy.TABLE
     if analysis.listed_ids is not None:
