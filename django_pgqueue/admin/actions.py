@@ -545,9 +545,11 @@ class JobActionsAdmin(ReadOnlyAdmin):
             "list_url": back_url,
         }
         if changelist:
-            context["conditions"] = [*changelist.conditions(), *matching_jobs.errors(self, request, self.database, ids)]
-            is_ours = getattr(type(self), action.name) is getattr(JobActionsAdmin, action.name)
-            if is_capped and is_ours and action not in HAVE_FORMS and not offers_keep_time:
+            context["conditions"] = [
+                *changelist.conditions(),
+                *matching_jobs.errors(self, request, self.database, counted),
+            ]
+            if is_capped and action not in HAVE_FORMS and not offers_keep_time:
                 context["command"] = matching_jobs.command_html(changelist, action.name)
         return TemplateResponse(request, "admin/django_pgqueue/job/confirm.html", context)
 

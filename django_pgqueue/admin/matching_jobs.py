@@ -1,9 +1,12 @@
 """Describe *All matching jobs* on a confirmation page: by their error, and as a command."""
 
 from collections.abc import Iterator
+from contextlib import suppress
+from typing import Any
 
 from django.contrib.admin import ModelAdmin
 from django.contrib.admin.views.main import ALL_VAR, ORDER_VAR, PAGE_VAR, SEARCH_VAR
+from django.db import OperationalError
 from django.http import HttpRequest
 from django.utils.text import Truncator
 from django.utils.translation import gettext
@@ -11,10 +14,12 @@ from django.utils.translation import gettext
 from django_pgqueue.core.backends import backends_in
 from django_pgqueue.core.states import Status
 from django_pgqueue.core.text import manage_command
+from django_pgqueue.db.base import execute
 from django_pgqueue.models import JobAttempt
 from django_pgqueue.models.finding.table import IdList
+from django_pgqueue.models.statuses import undoing_settings
 
-from .changelist import ERROR_FILTERS, EVERYWHERE_VAR, JobChangeList
+from .changelist import ERROR_FILTERS, EVERYWHERE_VAR, Counted, JobChangeList
 from .job_pages.dead_letters import SHOWN_MESSAGE_CHARS
 from .rendering.display import copyable
 from .visible_jobs import visible_calls
@@ -23,15 +28,20 @@ FLAGS = ("status", "task", "queue", "error", "fingerprint")  # the filters that 
 EXAMPLES = 1_000  # jobs among which the error of each fingerprint is looked up
 
 
-def errors(job_admin: ModelAdmin, request: HttpRequest, using: str, ids: list[int]) -> Iterator[tuple[str, str]]:
-    """Yield a title and a text for each fingerprint in the URL, from one of the jobs *ids*."""
-    if not (ids and (fingerprints := request.GET.get("fingerprint"))):
+def errors(job_admin: ModelAdmin, request: HttpRequest, using: str, counted: Counted) -> Iterator[tuple[str, str]]:
+    """Yield a title and a text for each fingerprint in the URL, if possible from one of the *counted* jobs."""
+    if not (fingerprints := request.GET.get("fingerprint")):
         return
-    attempts = JobAttempt.objects.using(using).filter(
-        job__in=IdList(frozenset(ids[:EXAMPLES])), fingerprint__in=fingerprints.split(",")
-    )
-    newest = attempts.order_by("fingerprint", "-job_id", "-claim_version").distinct("fingerprint")
-    examples = list(newest.values_list("job_id", "error_class", "message"))
+    rows = JobAttempt.objects.using(using).values_list("job_id", "error_class", "message")
+    attempts = rows.filter(fingerprint__in=fingerprints.split(","))
+    examples: list[Any] = []
+    if counted.ids:
+        of_counted = attempts.filter(job__in=IdList(frozenset(counted.ids[:EXAMPLES])))
+        examples += of_counted.order_by("fingerprint", "-job_id", "-claim_version").distinct("fingerprint")
+    elif counted.ran_out_of_time:  # The jobs are old then, and a scan of the table meets their attempts early.
+        with suppress(OperationalError), undoing_settings(using) as connection:
+            execute(connection, "SET LOCAL statement_timeout = '500ms'")
+            examples += attempts[:1]
     calls = visible_calls(job_admin, request, [job_id for job_id, _, _ in examples])
     for job_id, error_class, message in examples:
         shown = Truncator(calls[job_id].scrub(message)).chars(SHOWN_MESSAGE_CHARS) if job_id in calls else ""
@@ -43,8 +53,10 @@ def command_html(changelist: JobChangeList, action_name: str) -> str:
     ignored = (ALL_VAR, ORDER_VAR, PAGE_VAR, EVERYWHERE_VAR, *([] if changelist.query else [SEARCH_VAR]))
     options = {name: str(value) for name, value in changelist.params.items() if name not in ignored}
     backends = backends_in(changelist.root_queryset.db)
-    has_other_filters = any(not type(spec).__module__.startswith("django_pgqueue.") for spec in changelist.filter_specs)
-    is_customized = has_other_filters or changelist.root_queryset.query.has_filters()
+    hooks = [getattr(changelist.model_admin, name) for name in (action_name, "get_search_results", "response_action")]
+    parts = [*hooks, type(changelist), *map(type, changelist.filter_specs)]
+    is_ours = all(getattr(part, "__module__", "").startswith("django_pgqueue.") for part in parts)
+    is_customized = not is_ours or changelist.root_queryset.query.has_filters()
     if is_customized or len(backends) != 1 or not options.keys() <= set(FLAGS):
         return ""
     # A command splits the names of tasks and queues at commas, and strips them.

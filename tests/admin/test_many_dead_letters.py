@@ -123,10 +123,11 @@ def test_a_confirmation_that_runs_out_of_time_says_so_and_still_changes_all(admi
     fail("OSError", 9)
     ids += fail("KeyError", newest)
 
-    page = text_of(confirm(admin, "requeue", "?error=KeyError"))
+    page = text_of(confirm(admin, "requeue", "?fingerprint=keyerror"))
     confirm(admin, "requeue", "?error=KeyError", confirmed="yes")
 
     assert summary in page and "Counting stopped" in page and "0+" not in page and 'type="submit"' in page
+    assert ["Error", "KeyError: unplugged"] in rows_of(page, "pgqueue-impact")
     assert {job.pk for job in Job.objects.filter(status="pending")} == {*ids}
 
 
@@ -202,6 +203,8 @@ class OnlyUrgent(SimpleListFilter):
         ("?task=shop.a", {}),  # The form keeps the time of cancelled jobs.
         ("?status=failed", {"get_queryset": lambda self, request: Job.objects.filter(priority=0)}),
         ("?status=failed", {"list_filter": (*JobAdmin.list_filter, OnlyUrgent)}),
+        ("?status=failed", {"get_search_results": lambda self, request, jobs, text: (jobs.filter(priority=0), False)}),
+        ("?status=failed", {"get_changelist": lambda *arguments: type("Own", (changelist.JobChangeList,), {})}),
         ("?status=failed", {"requeue": lambda *arguments: JobAdmin.__mro__[1].requeue(*arguments)}),
     ],
 )
