@@ -21,17 +21,19 @@ KEY_COLUMNS = ("id", "task_path", "job_key", "if_exists")
 ORDER_COLUMNS = (*KEY_COLUMNS, "priority", "lane_place", "status", "lane_waits")
 
 # Jobs from earlier releases don't store if_exists. The parameters are REPLACING, and the tasks that declare it.
+# Sorting by the database's collation would take several times as long.
 _KEYED_SQL = """
 WITH selected ({columns}) AS ({query}), keyed AS (
     SELECT *,
            id = first_value(id) OVER by_key AS is_last,
-           first_value(if_exists) OVER by_key IS NULL AND id <> first_value(id) OVER by_key AS needs_task,
+           id = first_value(id) OVER by_key AND lead(id) OVER by_key IS NULL AS is_only,
+           first_value(if_exists) OVER by_key IS NULL AS needs_task,
            COALESCE(first_value(if_exists) OVER by_key = ANY(%s::text[]), task_path = ANY(%s::text[])) AS replaces
       FROM selected
      WHERE job_key IS NOT NULL
-    WINDOW by_key AS (PARTITION BY task_path, job_key ORDER BY id DESC)
+    WINDOW by_key AS (PARTITION BY job_key COLLATE "C", task_path COLLATE "C" ORDER BY id DESC)
 )"""
-_TASKS_SQL = "ARRAY(SELECT DISTINCT task_path::text FROM keyed WHERE needs_task)"
+_TASKS_SQL = "ARRAY(SELECT DISTINCT task_path::text FROM keyed WHERE needs_task AND NOT is_last)"
 
 SUPERSEDED_SQL = f"""{_KEYED_SQL}
 SELECT {_TASKS_SQL}, ARRAY(SELECT id FROM keyed WHERE NOT is_last AND (replaces OR %s))
@@ -64,10 +66,12 @@ _ORDER_SQL = "priority DESC, COALESCE(lane_place, id), id"
 REQUEUE_ORDER_SQL = f"""{_KEYED_SQL}, free AS (
     SELECT id, priority, lane_place, status, lane_waits
       FROM (
-        SELECT DISTINCT ON (task_path, job_key) *
-          FROM keyed
-         WHERE is_last OR NOT replaces
-         ORDER BY task_path, job_key, {_ORDER_SQL}
+        SELECT * FROM keyed WHERE is_only OR (is_last AND replaces)
+        UNION ALL
+        (SELECT DISTINCT ON (task_path, job_key) *
+           FROM keyed
+          WHERE NOT is_only AND NOT replaces
+          ORDER BY task_path, job_key, {_ORDER_SQL})
       ) AS job
      WHERE NOT {KEY_IS_HELD_SQL}
 )
