@@ -30,6 +30,8 @@ from .reader import Part, Reader, is_dense, unless_timed_out
 from .strategies import Strategy, choose
 from .table import has_id, whole_table
 
+DENSE_SHARE = 1 / 2  # more than for lists, because one statement reads a whole slice of candidates here
+
 Batch = dict[int, str]  # The status in which each job was selected, by id.
 Row = tuple[int, str]  # One item of a batch.
 
@@ -138,7 +140,7 @@ class _Steps:
             self.done += len(rows) - len(kept)
             yield from kept
             if self._may_read_slices and self._next_id is not None and len(kept) < self._size / 2:
-                if self._reader.strategy.has_candidates and not is_dense(len(ids), ids[-1] - ids[0]):
+                if self._reader.strategy.has_candidates and not is_dense(len(ids), ids[-1] - ids[0], DENSE_SHARE):
                     yield from self._read_slice(self._reader.candidates(self._next_id, table.SLICE_ROWS)).rows
                 else:
                     yield from self._read_ranges()
@@ -160,7 +162,7 @@ class _Steps:
         while self._next_id is not None:
             found = self._read_slice(self._reader.up_to(self._next_id, self._next_id + table.SLICE_ROWS))
             yield from found.rows
-            if not is_dense(found.omitted, table.SLICE_ROWS):
+            if not is_dense(found.omitted, table.SLICE_ROWS, DENSE_SHARE):
                 return
 
     def _read_slice(self, part: Part) -> _Snapshot:

@@ -17,6 +17,7 @@ from .reader import Part, Reader, is_dense
 from .strategies import Strategy, choose
 
 STEP_ROWS = 10_000  # in a part that consists of candidates, or after which the time is checked
+DENSE_SHARE = 1 / 4  # Reading four consecutive rows costs about as much as looking up one by its ID.
 
 
 class Reach(NamedTuple):
@@ -106,8 +107,8 @@ def _scan(reader: Reader, limit: int | None, reach: Reach, find: Finder, are_row
             part = reader.candidates(start, size)
             searched, size = searched + size, STEP_ROWS
             if are_rows_cheap and reach.everywhere and part.next_id is not None and len(part.candidates) == STEP_ROWS:
-                newest = part.candidates[0]
-                part = _slice(reader, newest, slice_rows) if is_dense(STEP_ROWS, newest - part.next_id) else part
+                are_dense = is_dense(STEP_ROWS, part.candidates[0] - part.next_id, DENSE_SHARE)
+                part = _slice(reader, part.candidates[0], slice_rows) if are_dense else part
         ids += find(part.jobs, None if limit is None else limit - len(ids))
         if len(ids) == limit:
             return SearchResult(ids) if reach.continued_at is None else SearchResult(ids, True, ids[-1] - 1)

@@ -19,7 +19,6 @@ from .hints import BITMAP_SETTINGS_SQL, analyzed_by_ids
 from .strategies import Strategy
 
 MAX_KEPT_IDS = 100_000  # of jobs that aren't done
-ROWS_PER_LOOKUP = 4  # Reading this many consecutive rows costs about as much as looking up one by its ID.
 
 TIMEOUT_SQL = "SELECT setting::float8 / 1000 FROM pg_settings WHERE name = 'statement_timeout'"
 
@@ -34,9 +33,9 @@ class Part(NamedTuple):
     candidates: list[int] = []
 
 
-def is_dense(count: int, span: int) -> bool:
-    """Return whether *count* jobs among *span* consecutive IDs are cheaper to read as a range than one by one."""
-    return span < ROWS_PER_LOOKUP * count
+def is_dense(count: int, span: int, at_least: float) -> bool:
+    """Return whether *count* jobs are *at_least* this share of *span* consecutive IDs. A range is cheaper to read then."""
+    return count >= span * at_least
 
 
 class Reader:
