@@ -76,7 +76,7 @@ class Invocation:
             total += changed
             if clock.now() >= shown_at + PROGRESS_SECONDS:
                 shown_at = clock.now()
-                self.note(f"{total} {participle} so far.")
+                self.stderr.write(f"{total} {participle} so far.", style_func=str)  # not in the color of errors
 
         return with_progress(jobs, count_batch) if self.stderr.isatty() else jobs
 
