@@ -25,7 +25,7 @@ from typing import Any, NamedTuple
 
 import psycopg
 from asgiref.sync import AsyncToSync, async_to_sync, iscoroutinefunction
-from django.db import OperationalError, connections, transaction
+from django.db import OperationalError, connections
 from django.utils import timezone
 
 from django_pgqueue.compat import Task
@@ -40,7 +40,7 @@ from django_pgqueue.core.states import Status
 from django_pgqueue.core.stop_requests import StopRequests
 from django_pgqueue.core.system import HANGUP_SIGNAL
 from django_pgqueue.db import leases
-from django_pgqueue.db.base import PLANNER_SETTINGS_SQL, execute, is_lock_conflict
+from django_pgqueue.db.base import PLANNER_SETTINGS_SQL, atomic, execute, is_lock_conflict
 from django_pgqueue.db.batches import bounded_waits
 from django_pgqueue.db.claim import claim_by_id, earlier_attempts, schedule_again
 from django_pgqueue.db.client.connection import Session
@@ -120,7 +120,7 @@ class ForegroundRun:
         connection = connections[self._database]
         # A test's transaction has already begun, so its isolation level can't be changed.
         is_in_test = connection.in_atomic_block
-        with transaction.atomic(using=self._database, durable=True):
+        with atomic(self._database, durable=True):
             if not is_in_test:
                 execute(connection, "SET TRANSACTION ISOLATION LEVEL READ COMMITTED")  # as admission requires
                 execute(connection, PLANNER_SETTINGS_SQL)

@@ -34,7 +34,7 @@ class Part(NamedTuple):
 
 
 def is_dense(count: int, span: int, at_least: float) -> bool:
-    """Return whether *count* jobs are *at_least* this share of *span* consecutive IDs. A range is cheaper to read then."""
+    """Return whether *count* jobs fill *at_least* this share of *span* IDs, so that a range is cheaper to read."""
     return count >= span * at_least
 
 
