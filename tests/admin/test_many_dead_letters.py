@@ -92,7 +92,9 @@ def test_a_list_starts_with_the_last_failures_however_old_their_jobs_are(admin, 
     again = [fail("KeyError", args=["needle"], finished_at=NOON + timedelta(hours=hours))[0] for hours in (3, 2, 1)]
     fail("OSError", 9)
 
-    assert shown_ids(admin.get(LIST + query)) == (again[::-1] if "q=" in query else again)
+    page = admin.get(LIST + query)
+
+    assert shown_ids(page) == (again[::-1] if "q=" in query else again) and page.context["cl"].result_count == 3
 
 
 @pytest.mark.parametrize("others", [0, 9])

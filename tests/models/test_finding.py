@@ -105,6 +105,37 @@ def test_any_filter_selects_the_same_jobs(seed):
             transaction.set_rollback(True)
 
 
+@pytest.mark.parametrize(
+    "select",
+    [
+        lambda jobs, ids: jobs.exclude(status="held", priority=1),
+        lambda jobs, ids: jobs.exclude(pk__gt=ids[2], priority=1),
+        lambda jobs, ids: jobs.filter(Q(status="held") ^ Q(status="done") ^ Q(status="held")),
+        lambda jobs, ids: jobs.filter(has_id(ids[:1])) | jobs.filter(priority=0),
+        lambda jobs, ids: jobs.filter(Q(priority=0) | has_id(ids[:1]), status="held"),
+        lambda jobs, ids: jobs.filter(priority__gte=0),
+        lambda jobs, ids: jobs.filter(pk__in=Job.objects.values("pk")),
+    ],
+    ids=["not both", "not a bound", "xor", "or a list", "nested list", "own row", "subquery"],
+)
+def test_negations_and_alternatives_narrow_nothing_and_batches_follow_the_ids(select):
+    ids, changed = make_jobs(8, "held") + make_jobs(2, "done"), []
+    for job_id in ids[::-2]:  # This also stores the rows in another order.
+        Job.objects.filter(pk=job_id).update(priority=1)
+    jobs = select(Job.objects.all(), ids)
+    held, total = sorted(jobs.filter(status="held").values_list("pk", flat=True)), jobs.count()
+
+    assert sorted(hints.by_ids(jobs, ids).values_list("pk", flat=True)) == sorted(jobs.values_list("pk", flat=True))
+    assert jobs.unhold(changed.append) == (len(held), 0, total - len(held), 0, 0)
+    assert [pk for batch in changed for pk in sorted(batch)] == held
+
+
+def test_reading_by_id_stays_within_a_list_of_ids():
+    first, second, third = make_jobs(3)
+
+    assert hints.by_ids(Job.objects.filter(has_id([first, second])), [second, third]).get().pk == second
+
+
 def test_a_job_that_finishes_between_two_indexes_is_found_once(monkeypatch):
     job, read = make_job(), done_jobs.ids_from
 

@@ -171,8 +171,9 @@ def test_our_own_filters_are_read_in_batches(admin, query):
         lambda jobs: jobs.values("task_path").annotate(count=Count("pk")).filter(count=1),
         lambda jobs: jobs.values("task_path").annotate(count=Count("pk"))[:1],
         lambda jobs: jobs.values("task_path").annotate(count=Count("pk")).alias(row=Window(RowNumber())).filter(row=1),
+        lambda jobs: jobs.values("id").union(jobs.values("priority").union(jobs.values("priority"))),
     ],
-    ids=["union", "filtered groups", "sliced groups", "numbered groups"],
+    ids=["union", "filtered groups", "sliced groups", "numbered groups", "nested union"],
 )
 def test_rows_that_are_not_jobs_are_refused(select):
     variadic.enqueue_many([[1], [2]])
