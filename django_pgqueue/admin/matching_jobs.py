@@ -22,26 +22,29 @@ from django_pgqueue.models.statuses import undoing_settings
 from .changelist import ERROR_FILTERS, EVERYWHERE_VAR, Counted, JobChangeList
 from .job_pages.dead_letters import SHOWN_MESSAGE_CHARS
 from .rendering.display import copyable
+from .transactions import has_our_methods, is_our_class
 from .visible_jobs import visible_calls
 
 FLAGS = ("status", "task", "queue", "error", "fingerprint")  # the filters that commands have too
 EXAMPLES = 1_000  # jobs among which the error of each fingerprint is looked up
+MAX_LOOKUPS = 3  # of errors without such jobs, each for half a second
 
 
 def errors(job_admin: ModelAdmin, request: HttpRequest, using: str, counted: Counted) -> Iterator[tuple[str, str]]:
     """Yield a title and a text for each fingerprint in the URL, if possible from one of the *counted* jobs."""
-    if not (fingerprints := request.GET.get("fingerprint")):
+    if not request.GET.get("fingerprint"):
         return
+    fingerprints = request.GET["fingerprint"].split(",")
     rows = JobAttempt.objects.using(using).values_list("job_id", "error_class", "message")
-    attempts = rows.filter(fingerprint__in=fingerprints.split(","))
     examples: list[Any] = []
     if counted.ids:
-        of_counted = attempts.filter(job__in=IdList(frozenset(counted.ids[:EXAMPLES])))
-        examples += of_counted.order_by("fingerprint", "-job_id", "-claim_version").distinct("fingerprint")
+        attempts = rows.filter(job__in=IdList(frozenset(counted.ids[:EXAMPLES])), fingerprint__in=fingerprints)
+        examples += attempts.order_by("fingerprint", "-job_id", "-claim_version").distinct("fingerprint")
     elif counted.ran_out_of_time:  # The jobs are old then, and a scan of the table meets their attempts early.
         with suppress(OperationalError), undoing_settings(using) as connection:
             execute(connection, "SET LOCAL statement_timeout = '500ms'")
-            examples += attempts[:1]
+            for fingerprint in fingerprints[:MAX_LOOKUPS]:
+                examples += rows.filter(fingerprint=fingerprint)[:1]
     calls = visible_calls(job_admin, request, [job_id for job_id, _, _ in examples])
     for job_id, error_class, message in examples:
         shown = Truncator(calls[job_id].scrub(message)).chars(SHOWN_MESSAGE_CHARS) if job_id in calls else ""
@@ -53,9 +56,9 @@ def command_html(changelist: JobChangeList, action_name: str) -> str:
     ignored = (ALL_VAR, ORDER_VAR, PAGE_VAR, EVERYWHERE_VAR, *([] if changelist.query else [SEARCH_VAR]))
     options = {name: str(value) for name, value in changelist.params.items() if name not in ignored}
     backends = backends_in(changelist.root_queryset.db)
-    hooks = [getattr(changelist.model_admin, name) for name in (action_name, "get_search_results", "response_action")]
-    parts = [*hooks, type(changelist), *map(type, changelist.filter_specs)]
-    is_ours = all(getattr(part, "__module__", "").startswith("django_pgqueue.") for part in parts)
+    hooks = (action_name, "get_search_results", "response_action")
+    classes = [type(changelist), *map(type, changelist.filter_specs)]
+    is_ours = has_our_methods(changelist.model_admin, hooks) and all(map(is_our_class, classes))
     is_customized = not is_ours or changelist.root_queryset.query.has_filters()
     if is_customized or len(backends) != 1 or not options.keys() <= set(FLAGS):
         return ""

@@ -42,15 +42,28 @@ def is_own_action(model_admin: admin.ModelAdmin, request: HttpRequest, methods: 
     """Return whether *request* changes something, and no subclass has replaced its action or the view's *methods*."""
     if request.method != "POST" or not model_admin.admin_site.has_permission(request):
         return False
-    ours = next(base for base in type(model_admin).__mro__ if base.__module__.startswith("django_pgqueue."))
-    functions = {name: getattr(type(model_admin), name) for name in methods}
-    if "changelist_view" in functions:
+    methods = list(methods)
+    if "changelist_view" in methods:
         names = request.POST.getlist("action")
         actions = {name: action for name, action in model_admin.get_actions(request).items() if name in names}
         if not actions or "_save" in request.POST:  # The latter is for a subclass's list_editable.
             return False
-        functions |= {name: _function_of(action) for name, action in actions.items()}
-    return all(function is getattr(ours, name, None) for name, function in functions.items())
+        if any(_function_of(action) is not _our_method(model_admin, name) for name, action in actions.items()):
+            return False
+    return has_our_methods(model_admin, methods)
+
+
+def has_our_methods(model_admin: admin.ModelAdmin, names: Iterable[str]) -> bool:
+    """Return whether no subclass has replaced one of these methods."""
+    return all(getattr(type(model_admin), name) is _our_method(model_admin, name) for name in names)
+
+
+def is_our_class(kind: type) -> bool:
+    return kind.__module__.startswith("django_pgqueue.")
+
+
+def _our_method(model_admin: admin.ModelAdmin, name: str) -> Any:
+    return getattr(next(filter(is_our_class, type(model_admin).__mro__)), name, None)
 
 
 def _function_of(action: Any) -> View:

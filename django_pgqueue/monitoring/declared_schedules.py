@@ -9,12 +9,13 @@ from typing import Any, NamedTuple
 from django.apps import apps
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
-from django.db import DEFAULT_DB_ALIAS, DatabaseError, connections, router, transaction
+from django.db import DEFAULT_DB_ALIAS, DatabaseError, connections, router
 from django.db.migrations.executor import MigrationExecutor
 
 from django_pgqueue import registry, schedules
 from django_pgqueue.core import conf, import_statements
 from django_pgqueue.core.backends import valid_backends_in
+from django_pgqueue.db.base import atomic
 from django_pgqueue.db.batches import write_isolating_errors
 from django_pgqueue.db.ddl.schema import relations
 from django_pgqueue.db.declarations import check_storable
@@ -135,7 +136,7 @@ def _with_taken_names(alias: str, backend: str, definitions: dict[str, dict[str,
 
 def _has_unapplied_migrations(alias: str) -> bool:
     """Return whether an app in the database *alias* has any, or ``False`` if they can't be read."""
-    with suppress(DatabaseError, ImproperlyConfigured), transaction.atomic(using=alias):
+    with suppress(DatabaseError, ImproperlyConfigured), atomic(alias):
         executor = MigrationExecutor(connections[alias])
         plan = executor.migration_plan(executor.loader.graph.leaf_nodes())
         return any(router.allow_migrate(alias, migration.app_label) for migration, _ in plan)

@@ -3,10 +3,11 @@
 import re
 import shlex
 from datetime import timedelta
+from functools import wraps
 from html import unescape
 
 import pytest
-from django.contrib.admin import SimpleListFilter
+from django.contrib.admin import SimpleListFilter, site
 from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
@@ -133,9 +134,10 @@ def test_a_confirmation_that_runs_out_of_time_says_so_and_still_changes_all(admi
     assert {job.pk for job in Job.objects.filter(status="pending")} == {*ids}
 
 
-def test_an_action_for_other_statuses_has_nothing_to_change(admin):
+def test_other_statuses_have_nothing_to_search_or_change(admin):
     fail("KeyError", 5)
 
+    assert admin.get(f"{LIST}?status=pending&error=KeyError").context["cl"].partial_search() is None
     assert not confirm(admin, "hold", "?error=KeyError").context["can_change"]
 
 
@@ -207,13 +209,12 @@ class OnlyUrgent(SimpleListFilter):
         ("?status=failed", {"list_filter": (*JobAdmin.list_filter, OnlyUrgent)}),
         ("?status=failed", {"get_search_results": lambda self, request, jobs, text: (jobs.filter(priority=0), False)}),
         ("?status=failed", {"get_changelist": lambda *arguments: type("Own", (changelist.JobChangeList,), {})}),
-        ("?status=failed", {"requeue": lambda *arguments: JobAdmin.__mro__[1].requeue(*arguments)}),
+        ("?status=failed", {"requeue": wraps(JobAdmin.requeue)(lambda *arguments: JobAdmin.requeue(*arguments))}),
     ],
 )
 def test_no_command_is_shown_if_it_could_differ(admin, monkeypatch, query, subclass):
     fail("KeyError", 5, args=["needle"], queue_name="a,b", task_path="shop.a")
-    for name, value in subclass.items():
-        monkeypatch.setattr(JobAdmin, name, value)
+    monkeypatch.setattr(site.get_model_admin(Job), "__class__", type("ShopAdmin", (JobAdmin,), {**subclass}))
 
     page = confirm(admin, "requeue", query)
 

@@ -20,10 +20,12 @@ Query = tuple[str, Sequence[Any]]  # SQL with positional parameters, as Django c
 KEY_COLUMNS = ("id", "task_path", "job_key", "if_exists")
 ORDER_COLUMNS = (*KEY_COLUMNS, "priority", "lane_place", "status", "lane_waits")
 
-# Jobs from earlier releases don't store if_exists. The parameters are REPLACING, and the tasks that declare it.
 # Sorting by the database's collation would take several times as long.
-_KEYED_SQL = """
-WITH selected ({columns}) AS ({query}), keyed AS (
+_KEY_SQL = 'job_key COLLATE "C", task_path COLLATE "C"'
+
+# Jobs from earlier releases don't store if_exists. The parameters are REPLACING, and the tasks that declare it.
+_KEYED_SQL = f"""
+WITH selected ({{columns}}) AS ({{query}}), keyed AS (
     SELECT *,
            id = first_value(id) OVER by_key AS is_last,
            id = first_value(id) OVER by_key AND lead(id) OVER by_key IS NULL AS is_only,
@@ -31,7 +33,7 @@ WITH selected ({columns}) AS ({query}), keyed AS (
            COALESCE(first_value(if_exists) OVER by_key = ANY(%s::text[]), task_path = ANY(%s::text[])) AS replaces
       FROM selected
      WHERE job_key IS NOT NULL
-    WINDOW by_key AS (PARTITION BY job_key COLLATE "C", task_path COLLATE "C" ORDER BY id DESC)
+    WINDOW by_key AS (PARTITION BY {_KEY_SQL} ORDER BY id DESC)
 )"""
 _TASKS_SQL = "ARRAY(SELECT DISTINCT task_path::text FROM keyed WHERE needs_task AND NOT is_last)"
 
@@ -68,10 +70,10 @@ REQUEUE_ORDER_SQL = f"""{_KEYED_SQL}, free AS (
       FROM (
         SELECT * FROM keyed WHERE is_only OR (is_last AND replaces)
         UNION ALL
-        (SELECT DISTINCT ON (task_path, job_key) *
+        (SELECT DISTINCT ON ({_KEY_SQL}) *
            FROM keyed
           WHERE NOT is_only AND NOT replaces
-          ORDER BY task_path, job_key, {_ORDER_SQL})
+          ORDER BY {_KEY_SQL}, {_ORDER_SQL})
       ) AS job
      WHERE NOT {KEY_IS_HELD_SQL}
 )

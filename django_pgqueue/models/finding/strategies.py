@@ -63,7 +63,7 @@ def choose(
     EVERY_ID is never chosen here. The reader changes to it, and takes each remaining job for a candidate, after a
     statement timeout or if more than MAX_KEPT_IDS candidates aren't done.
     """
-    is_by_error = analysis.filters_by_error and analysis.statuses == {Status.FAILED} and not analysis.is_selective
+    is_by_error = analysis.filters_by_error and analysis.statuses <= {Status.FAILED} and not analysis.is_selective
     if is_by_error and (only_newest or is_timed):
         return Strategy.LAST_FAILED if only_newest else Strategy.DEAD_LETTERS
     if only_newest and not analysis.names_a_task:
