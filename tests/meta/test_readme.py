@@ -141,4 +141,4 @@ def test_the_figures_are_those_of_the_performance_page():
 def medians(title):
     """Return the figures of each system in a table of the performance page, without ranges and empty cells."""
     table = rows(section(DOCS / "topics/performance.md", title))
-    return {system: [float(cell.split()[0]) for cell in cells if cell] for system, *cells in table}
+    return {system: [float(cell.split()[0].replace(",", "")) for cell in cells if cell] for system, *cells in table}
