@@ -36,7 +36,7 @@ def test_dropping_the_remains_of_a_build_blocks_no_enqueue():
             sql(backup, "ROLLBACK")
             repeated.result()
 
-    assert done_jobs.is_indexed(connection)
+    assert done_jobs.INDEX in done_jobs.indexes(connection)
 
 
 def test_jobs_run_and_are_found_before_during_and_after_an_interrupted_build(admin, capsys):
@@ -53,7 +53,7 @@ def test_jobs_run_and_are_found_before_during_and_after_an_interrupted_build(adm
         call_command("pgqueue", "list", "--task", "nothing", "--queue", "default,mistyped")
         assert [int(line.split()[0]) for line in capsys.readouterr().out.splitlines()] == ids
         assert shown_ids(admin.get(LIST, {"q": "nothing"})) == ids
-        assert done_jobs.is_indexed(connection) == is_indexed
+        assert (done_jobs.INDEX in done_jobs.indexes(connection)) == is_indexed
 
     migrate("0043")
     try:
