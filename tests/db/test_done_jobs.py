@@ -42,6 +42,10 @@ def test_the_newest_done_job_of_each_task_is_found(done):
     assert done_jobs.newest_by_task(connection) == {path: ids[-1] for path, ids in done.items()}
 
 
+def test_the_primary_key_is_not_listed():
+    assert "django_pgqueue_job_pkey" not in done_jobs.indexes(connection)
+
+
 @pytest.mark.parametrize(
     "statement",
     [
