@@ -82,6 +82,7 @@ def test_a_released_worker_that_ignores_a_feature_is_reported(site, start_worker
         release_case("0.15.0", 15),
         release_case("0.16.0", 16),
         release_case("0.17.0", 17),
+        release_case("0.18.0", 18),
     ],
 )
 def test_a_recent_worker_runs_beside_a_current_one_without_a_problem(site, start_worker, release, number):

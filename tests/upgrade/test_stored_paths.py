@@ -113,7 +113,7 @@ print([(each.kind, each.text, each.remedy) for each in pickle.loads(pathlib.Path
 """
 
 
-@pytest.mark.parametrize("release", [release_case(each) for each in ("0.14.0", "0.15.0", "0.16.0", "0.17.0")])
+@pytest.mark.parametrize("release", [release_case(f"0.{minor}.0") for minor in range(14, 19)])
 def test_problems_that_a_release_has_cached_can_be_read(site, release):
     def shell(code):
         return site.python("-m", "django", "shell", "-v0", "-c", code)
