@@ -391,3 +391,8 @@ def tenant_apps() -> list[str]:
     tenant_types = getattr(settings, "TENANT_TYPES", {})
     type_apps = [app for name, config in tenant_types.items() if name != public for app in config.get("APPS", ())]
     return [*getattr(settings, "TENANT_APPS", ()), *type_apps]
+
+
+def tenant_path_is_set_once() -> bool:
+    """Return whether django-tenants sets its search path only when the tenant has changed."""
+    return bool(getattr(settings, "TENANT_LIMIT_SET_CALLS", False))

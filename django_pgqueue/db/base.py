@@ -10,7 +10,7 @@ import os
 import re
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from functools import lru_cache
+from functools import lru_cache, wraps
 from typing import Any, Protocol, TypeGuard
 
 import django.db
@@ -19,6 +19,7 @@ from django.db import transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 from psycopg.pq import TransactionStatus
 
+from django_pgqueue.core import conf
 from django_pgqueue.core.backends import engine_hint
 
 IN_TEST = "django_pgqueue_in_test"  # the attribute that marks a connection on which `testing` simulates autocommit
@@ -129,16 +130,29 @@ def unpooled_copy(connection: BaseDatabaseWrapper) -> BaseDatabaseWrapper:
 
 
 def atomic(using: str, *, savepoint: bool = True, durable: bool = False) -> transaction.Atomic:
-    """
-    Return ``transaction.atomic()`` for a block of ours that may be rolled back on the project's connection.
-
-    A backend may set up its session when it creates a cursor, and only once, as django-tenants can for its search path.
-    The rollback would undo that, so it has to happen before the transaction begins. A savepoint has a cursor anyway.
-    """
+    """Return ``transaction.atomic()`` for a block of ours that may be rolled back on the project's connection."""
     connection = django.db.connections[using]
-    if not connection.in_atomic_block:
-        connection.cursor().close()
+    if hasattr(connection, "search_path_set_schemas") and conf.tenant_path_is_set_once():
+        _patch_tenants_rollback(type(connection))
     return transaction.atomic(using, savepoint=savepoint, durable=durable)
+
+
+def _patch_tenants_rollback(wrapper_class: Any) -> None:
+    """
+    Make django-tenants set its search path again after a rollback has undone that. Since 3.14, it does so itself.
+
+    Setting the path before BEGIN is no alternative: a pooler may give the transaction another session.
+    """
+    original = wrapper_class.rollback
+    if original is not BaseDatabaseWrapper.rollback:
+        return
+
+    @wraps(original)
+    def rollback(connection: Any) -> None:
+        connection.search_path_set_schemas = None
+        original(connection)
+
+    wrapper_class.rollback = rollback
 
 
 def is_outside_transaction(connection: BaseDatabaseWrapper) -> bool:

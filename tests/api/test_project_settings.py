@@ -1,19 +1,15 @@
 """Common project setups: a read replica, a backend that isn't installed, and SQLite for development."""
 
-import psycopg
 import pytest
-from django.db import connection, connections
+from django.db import connection
 
-from django_pgqueue import consume_once, models
-from django_pgqueue.exceptions import JobBusy
+from django_pgqueue import models
 from django_pgqueue.models import Job, Schedule
-from django_pgqueue.overrides import list_overrides
 from django_pgqueue.problems import find_problems
 from django_pgqueue.testing import run_jobs
-from tests.support.admin_pages import make_job
 from tests.support.app.tasks import add
 from tests.support.documents import ROOT
-from tests.support.helpers import backend, database_alias, enqueue, run_sql
+from tests.support.helpers import backend, database_alias, enqueue
 from tests.support.projects import Project
 from tests.support.schedules import make_schedule
 
@@ -105,36 +101,3 @@ def test_sqlite_works_or_reports_that_postgresql_is_required(tmp_path):
     }
 
     assert Project(tmp_path, environment).run("python", "-c", ON_SQLITE) == "[]\n"
-
-
-def test_a_rollback_of_ours_keeps_what_a_backend_has_set_with_its_first_cursor(transactional_db, monkeypatch):
-    """django-tenants sets its search path that way, with TENANT_LIMIT_SET_CALLS."""
-    job, wrapper, unset = make_job("done"), connections["default"], []
-    create_cursor = wrapper.create_cursor
-
-    def set_tenant_once(name=None):
-        while unset:
-            wrapper.connection.execute("SELECT set_config('shop.tenant', %s, false)", [unset.pop()])
-        return create_cursor(name)
-
-    def cancel_locked_job():
-        with psycopg.connect(**wrapper.get_connection_params()) as other, pytest.raises(JobBusy):
-            other.execute("SELECT FROM django_pgqueue_job FOR UPDATE")
-            job.cancel()
-
-    consume_once("message")(int)()
-    monkeypatch.setattr(wrapper, "create_cursor", set_tenant_once)
-    for name, call in {
-        "action": Job.objects.filter(status="pending").cancel,
-        "requeue": Job.objects.filter(status="failed").requeue,
-        "dry run": lambda: Job.objects.filter(pk=job.pk).dry_run().prune(0),
-        "problems": find_problems,
-        "overrides": list_overrides,
-        "duplicate": consume_once("message")(int),
-        "busy": cancel_locked_job,
-    }.items():
-        unset.append(name)
-        call()
-
-        assert run_sql("SELECT current_setting('shop.tenant', true)") == [(name,)]
-    wrapper.close()

@@ -8,6 +8,7 @@ import pytest
 from celery import chord, signals
 from celery.backends.base import DisabledBackend
 from celery.exceptions import ChordError
+from django.db import DataError
 from django.db.models.functions import Now
 
 from django_pgqueue import registry
@@ -16,6 +17,7 @@ from django_pgqueue.core.states import WAITING
 from django_pgqueue.models import Job, Worker
 from django_pgqueue.testing import run_jobs
 from tests.support.helpers import claim_one, enqueue, run_sql, second_connection
+from tests.support.tenants import tenant_backend
 
 from .helpers import TASKS, job_of, marks, recording, run_all
 from .project import tasks
@@ -48,6 +50,18 @@ def test_revoking_a_waiting_task_cancels_its_job_and_tells_celery(status, termin
     assert (job_of(result).status, result.state, job_of(other).status) == ("cancelled", "REVOKED", status)
     assert [(each["request"].id, each["terminated"], each["expired"]) for each in calls] == [(result.id, False, False)]
     assert str(result.result) == "revoked"
+
+
+@pytest.mark.django_db(transaction=True)
+def test_a_revocation_that_fails_does_not_undo_a_tenant_that_is_set_once(settings):
+    settings.TENANT_LIMIT_SET_CALLS = True
+
+    with tenant_backend() as wrapper:
+        wrapper.set_schema("green")
+        with pytest.raises(DataError):
+            revocation._cancel(Job.objects.extra(where=["1 / 0 = 1"]))
+
+        assert run_sql("SELECT current_setting('shop.tenant', true)") == [("green",)]
 
 
 def test_a_later_step_of_a_chain_can_be_revoked_and_then_requeued():

@@ -15,7 +15,6 @@ from celery import states
 from celery.backends.base import DisabledBackend
 from celery.worker.request import Request
 from celery.worker.state import REVOKE_EXPIRES
-from django.db import transaction
 from django.db.models import Q
 from django.db.models.functions import Now
 from kombu.utils.functional import maybe_list
@@ -23,6 +22,11 @@ from kombu.utils.functional import maybe_list
 from . import jobs
 from .conf import Options, get_app
 from .models import Revocation
+
+try:
+    from django_pgqueue.db.base import atomic
+except ImportError:  # A running process of 0.11.0 or earlier may import this file after an upgrade.
+    from django.db.transaction import atomic  # type: ignore[assignment]
 
 logger = logging.getLogger("django_pgqueue")
 
@@ -99,7 +103,7 @@ def _terminate(targets: Any) -> set[str]:
 
 def _cancel(targets: Any) -> set[str]:
     """Cancel the jobs *targets*, tell Celery, and return their Celery ids."""
-    with transaction.atomic(using=targets.db):
+    with atomic(targets.db):
         locked = list(targets.select_for_update(skip_locked=True, no_key=True))
         targets.filter(pk__in=[job.pk for job in locked]).cancel()
     announced = set()

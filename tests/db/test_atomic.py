@@ -1,0 +1,102 @@
+"""Our transactions suit a backend that sets its tenant when it creates a cursor, as django-tenants does."""
+
+import psycopg
+import pytest
+from django.db import OperationalError, connections
+from django.db.backends.base.base import BaseDatabaseWrapper
+
+from django_pgqueue import consume_once
+from django_pgqueue.exceptions import JobBusy
+from django_pgqueue.models import Job
+from django_pgqueue.overrides import list_overrides
+from django_pgqueue.problems import find_problems
+from tests.support.admin_pages import make_job
+from tests.support.helpers import run_sql
+from tests.support.tenants import tenant_backend
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+
+@pytest.fixture
+def wrapper():
+    with tenant_backend() as wrapper:
+        yield wrapper
+
+
+def consume(message_id):
+    with consume_once(message_id) as is_new:
+        return is_new
+
+
+def test_a_rollback_of_ours_does_not_undo_a_tenant_that_is_set_once(wrapper, settings):
+    settings.TENANT_LIMIT_SET_CALLS = True
+    job = make_job("done")
+
+    def cancel_locked_job():
+        with psycopg.connect(**wrapper.get_connection_params()) as other, pytest.raises(JobBusy):
+            other.execute("SELECT FROM django_pgqueue_job FOR UPDATE")
+            job.cancel()
+
+    consume("message")
+    for name, call in {
+        "action": Job.objects.filter(status="pending").cancel,
+        "requeue": Job.objects.filter(status="failed").requeue,
+        "dry run": lambda: Job.objects.filter(pk=job.pk).dry_run().prune(0),
+        "problems": find_problems,
+        "overrides": list_overrides,
+        "duplicate": lambda: consume("message"),
+        "busy": cancel_locked_job,
+    }.items():
+        wrapper.set_schema(name)
+        call()
+
+        assert run_sql("SELECT current_setting('shop.tenant', true)") == [(name,)]
+
+
+@pytest.mark.parametrize("is_set_once", [False, True])
+def test_the_tenant_is_set_inside_the_transaction(wrapper, settings, is_set_once):
+    """Behind a pooler, a statement before it may go to another session."""
+    settings.TENANT_LIMIT_SET_CALLS = is_set_once
+    wrapper.set_schema("green")
+
+    consume("message")
+
+    assert set(wrapper.statuses) == {"INTRANS"}
+
+
+def test_a_lost_session_fails_only_one_call(wrapper):
+    [(pid,)] = run_sql("SELECT pg_backend_pid()")
+    with psycopg.connect(**wrapper.get_connection_params()) as other:
+        other.execute("SELECT pg_terminate_backend(%s, 60000)", [pid])
+
+    with pytest.raises(OperationalError):
+        consume("message")
+
+    assert consume("message")
+
+
+def test_rollback_is_wrapped_only_with_the_setting_and_only_once(wrapper, settings):
+    consume(1)
+    assert type(wrapper).rollback is BaseDatabaseWrapper.rollback
+
+    settings.TENANT_LIMIT_SET_CALLS = True
+    consume(2)
+    consume(3)
+    assert type(wrapper).rollback.__wrapped__ is BaseDatabaseWrapper.rollback
+
+
+def test_the_rollback_of_later_versions_is_left_alone(wrapper, settings):
+    settings.TENANT_LIMIT_SET_CALLS = True
+    own = type(wrapper).rollback = lambda self: BaseDatabaseWrapper.rollback(self)
+
+    consume(1)
+
+    assert type(wrapper).rollback is own
+
+
+def test_the_setting_alone_patches_no_other_backend(settings):
+    settings.TENANT_LIMIT_SET_CALLS = True
+
+    consume(1)
+
+    assert type(connections["default"]).rollback is BaseDatabaseWrapper.rollback
