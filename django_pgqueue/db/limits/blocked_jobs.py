@@ -82,7 +82,8 @@ SELECT count(*)
 # that row is a recent job, so they aren't stalled. Only the others are searched for the job that uses their capacity.
 #
 # That index has no times, so the search for the waiting job may pass all jobs that are scheduled for later. It runs
-# only if the group is stalled, which the indexes of blocked jobs can tell without reading those.
+# only if the group is stalled, which the indexes of blocked jobs can tell without reading those. That test reads the
+# group's due jobs, so it comes last: PostgreSQL evaluates these conditions in the written order.
 STALLED_SQL = f"""
 WITH RECURSIVE lane AS (
     (
@@ -140,6 +141,14 @@ SELECT name, waiting.id, waiting.queue_name, COALESCE(dead.job_id, holder.id),
         SELECT id, queue_name
           FROM django_pgqueue_job AS job
          WHERE (holder.seconds > %(longer_than)s::float8 OR holder.seconds IS NULL)
+           AND NOT EXISTS (
+                   SELECT FROM django_pgqueue_lanecall AS call
+                    WHERE call.lane = name AND is_start AND due_at > clock_timestamp()
+               )
+           AND NOT EXISTS (
+                   SELECT FROM django_pgqueue_lanecall AS call
+                    WHERE call.lane = name AND {IS_OVERRIDE} AND max_running = 0
+               )
            AND EXISTS (
                    (
                        SELECT FROM django_pgqueue_job
@@ -155,14 +164,6 @@ SELECT name, waiting.id, waiting.queue_name, COALESCE(dead.job_id, holder.id),
                           AND available_at < (TABLE overdue)
                         LIMIT 1
                    )
-               )
-           AND NOT EXISTS (
-                   SELECT FROM django_pgqueue_lanecall AS call
-                    WHERE call.lane = name AND is_start AND due_at > clock_timestamp()
-               )
-           AND NOT EXISTS (
-                   SELECT FROM django_pgqueue_lanecall AS call
-                    WHERE call.lane = name AND {IS_OVERRIDE} AND max_running = 0
                )
            AND job.lane = name
            AND status = 'blocked'

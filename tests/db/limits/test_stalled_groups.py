@@ -18,6 +18,12 @@ def waiting_ids():
     return [group.waiting_id for group in blocked_jobs.stalled_groups(connection, 60)[0]]
 
 
+def rows_passed_over():
+    run_sql(PLANNER_SETTINGS_SQL)
+    [(explained,)] = run_sql(EXPLAIN + blocked_jobs.STALLED_SQL, {"longer_than": 60, "groups": 5, "limit": 5})
+    return sum(node.get("Rows Removed by Filter", 0) for node in Plan(explained).nodes)
+
+
 @pytest.mark.parametrize("lane_state", [None, "first", "scheduled"])
 @pytest.mark.parametrize("seconds", [1, HOUR])
 def test_a_group_is_stalled_only_with_an_overdue_job(lane_state, seconds):
@@ -36,9 +42,18 @@ def test_the_scheduled_jobs_of_a_group_that_is_not_stalled_are_not_read(state):
         add_start(RATE)
     if state == "is paused":
         override_limit(RATE.name, max_running=0)
-    run_sql(PLANNER_SETTINGS_SQL)
 
-    [(explained,)] = run_sql(EXPLAIN + blocked_jobs.STALLED_SQL, {"longer_than": 60, "groups": 5, "limit": 5})
-
+    assert rows_passed_over() < 10
     assert waiting_ids() == []
-    assert sum(node.get("Rows Removed by Filter", 0) for node in Plan(explained).nodes) < 10
+
+
+@pytest.mark.parametrize("state", ["is at its rate", "is paused"])
+def test_the_recent_backlog_of_a_group_that_may_not_start_jobs_is_not_read(state):
+    enqueue_in([RATE] * 200)
+    if state == "is at its rate":
+        add_start(RATE)
+    else:
+        override_limit(RATE.name, max_running=0)
+
+    assert rows_passed_over() < 10
+    assert waiting_ids() == []
