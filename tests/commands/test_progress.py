@@ -1,12 +1,13 @@
 """A long action shows its progress, but only in a terminal."""
 
+import errno
 from io import StringIO
 
 import pytest
 from django.core.management import call_command
 
 from django_pgqueue.management.subcommands import base
-from django_pgqueue.models import querysets
+from django_pgqueue.models import Job, querysets
 from tests.support.admin_pages import make_jobs
 
 pytestmark = pytest.mark.django_db
@@ -61,3 +62,27 @@ def test_lines_are_some_seconds_apart(clock, monkeypatch):
     monkeypatch.setattr(querysets, "_change_batch", take_a_second)
 
     assert progress_of("hold --all", Terminal()) == ["3 held so far.", "6 held so far."]
+
+
+class ClosingTerminal(StringIO):
+    """A terminal that is closed during its first line. It then is no terminal, and writing to it fails."""
+
+    writes = 0
+
+    def isatty(self):
+        return not self.writes
+
+    def write(self, text):
+        self.writes += 1
+        raise OSError(errno.EIO, "Input/output error")
+
+
+@pytest.mark.usefixtures("_slow_batches")
+def test_an_action_finishes_after_its_terminal_is_closed():
+    make_jobs(7)
+    output, terminal = StringIO(), ClosingTerminal()
+
+    call_command("pgqueue", "cancel", "--all", stdout=output, stderr=terminal)
+
+    assert output.getvalue().startswith("7 cancelled") and not Job.objects.exclude(status="cancelled")
+    assert terminal.writes == 1  # Python exits with 120 if it can't flush a later line.

@@ -3,7 +3,7 @@
 import getpass
 from argparse import SUPPRESS
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -74,9 +74,11 @@ class Invocation:
         def count_batch(changed: int) -> None:
             nonlocal total, shown_at
             total += changed
-            if clock.now() >= shown_at + PROGRESS_SECONDS:
+            # The terminal may have been closed. A line that is left in the buffer would make the exit code 120.
+            if clock.now() >= shown_at + PROGRESS_SECONDS and self.stderr.isatty():
                 shown_at = clock.now()
-                self.stderr.write(f"{total} {participle} so far.", style_func=str)  # not in the color of errors
+                with suppress(OSError):
+                    self.stderr.write(f"{total} {participle} so far.", style_func=str)  # not in the color of errors
 
         return with_progress(jobs, count_batch) if self.stderr.isatty() else jobs
 
