@@ -48,6 +48,7 @@ class TaskError(DjangoTaskError):
     """
 
     __slots__ = ()
+    __dataclass_fields__ = DjangoTaskError.__dataclass_fields__  # orjson ignores an inherited one.
     __hash__ = DjangoTaskError.__hash__
 
     def __eq__(self, other: object) -> bool:

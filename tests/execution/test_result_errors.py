@@ -1,6 +1,7 @@
 """The errors of a result find nested exception classes, and otherwise behave as Django's do."""
 
 import copy
+import dataclasses
 import pickle
 
 import pytest
@@ -71,6 +72,12 @@ def test_an_error_compares_and_prints_as_djangos():
     assert repr(ours) == repr(djangos)
     assert all(ours != DjangoTaskError(**NESTED | {name: "other"}) for name in NESTED)
     assert ours != NESTED
+
+
+def test_an_error_is_a_dataclass_also_to_orjson():
+    """It looks for the fields only in the class's own dictionary."""
+    assert list(vars(TaskError)["__dataclass_fields__"]) == list(NESTED)
+    assert dataclasses.asdict(TaskError(**NESTED)) == NESTED
 
 
 def test_copies_find_the_class_too():
