@@ -389,10 +389,10 @@ def dormant_schedule_modules(*, are_imported: bool) -> dict[str, str]:
     return {name: advice for name, advice in candidates.items() if name not in reachable}
 
 
-def statically_imported() -> set[str]:
+def statically_imported(*, in_tasks: bool = True) -> set[str]:
     """Return the modules that the apps' import statements lead to, from those that every worker loads."""
     loaded = [f"{config.name}.{name}" for config in _project_apps() for name in ("apps", "models", "admin", "tasks")]
-    return import_statements.reachable_from(loaded, _app_folders())
+    return import_statements.reachable_from(loaded, _app_folders(), in_tasks=in_tasks)
 
 
 def _project_apps() -> list[AppConfig]:

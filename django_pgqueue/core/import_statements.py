@@ -52,19 +52,23 @@ def uses_schedule(path: Path) -> bool:
     return any(isinstance(node, ast.Call) and ast.unparse(node.func) in names for node in nodes)
 
 
-def reachable_from(module_names: Iterable[str], app_folders: Mapping[str, Path]) -> set[str]:
-    """Return *module_names* and all that their import statements lead to. Only the files of apps are read."""
+def reachable_from(module_names: Iterable[str], app_folders: Mapping[str, Path], *, in_tasks: bool = True) -> set[str]:
+    """
+    Return *module_names* and all that their import statements lead to. Only the files of apps are read.
+
+    If *in_tasks* is false, statements in the body of a task don't count, because they run only in a job.
+    """
     found: set[str] = set()
     pending = list(module_names)
     while pending:
         name = pending.pop()
         if name not in found:
             found.add(name)
-            pending += [name.rpartition(".")[0], *_imported_by(name, app_folders)]
+            pending += [name.rpartition(".")[0], *_imported_by(name, app_folders, in_tasks)]
     return found
 
 
-def _imported_by(name: str, app_folders: Mapping[str, Path]) -> Iterator[str]:
+def _imported_by(name: str, app_folders: Mapping[str, Path], in_tasks: bool) -> Iterator[str]:
     app_name = max((each for each in app_folders if f"{name}.".startswith(f"{each}.")), key=len, default=None)
     if app_name is None:
         return
@@ -72,7 +76,9 @@ def _imported_by(name: str, app_folders: Mapping[str, Path]) -> Iterator[str]:
     package, path = (
         (name, base / "__init__.py") if base.is_dir() else (name.rpartition(".")[0], base.with_suffix(".py"))
     )
-    for node in _nodes(path):
+    nodes = _nodes(path)
+    skipped = set() if in_tasks else {node for task in filter(_is_task, nodes) for node in ast.walk(task)}
+    for node in (node for node in nodes if node not in skipped):
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
@@ -82,6 +88,13 @@ def _imported_by(name: str, app_folders: Mapping[str, Path]) -> Iterator[str]:
         elif getattr(node, "id", getattr(node, "attr", "")) in ("import_module", "__import__"):
             # It may import any module of its package.
             yield from (other for other, _ in likely_modules(app_name, app_folders) if other.startswith(f"{package}."))
+
+
+def _is_task(node: ast.AST) -> bool:
+    """A function with another decorator, such as ``@cache`` or ``@staticmethod``, may run while a worker starts."""
+    decorators = node.decorator_list if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) else []
+    names = (ast.unparse(each.func if isinstance(each, ast.Call) else each) for each in decorators)
+    return any(name.rpartition(".")[2] in ("task", "shared_task") for name in names)
 
 
 def _nodes(path: Path, containing: bytes = b"import") -> list[ast.AST]:

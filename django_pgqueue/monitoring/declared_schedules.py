@@ -71,7 +71,7 @@ def left_out(alias: str, first: FirstImport) -> Iterator[Problem]:
 
 def _declared_too_late(first: FirstImport) -> Iterator[Problem]:
     late = [] if first.schedule_names is None else sorted(schedules.declared.keys() - first.schedule_names)
-    reachable = registry.statically_imported() if late else set()
+    reachable = registry.statically_imported(in_tasks=False) if late else set()
     for name in late:
         if reachable & schedules.declared[name].importers:  # The workers may meet a condition that this host doesn't.
             text = f"The schedule {quoted(name)} does not run in this environment, because the tasks skip its import."
