@@ -5,7 +5,8 @@ from collections import defaultdict
 from random import Random
 
 import pytest
-from django.db import transaction
+from django.db import connection, transaction
+from django.test.utils import CaptureQueriesContext
 
 from django_pgqueue.models import Job, querysets
 from tests.support.admin_pages import make_job, unsaved_job
@@ -72,6 +73,29 @@ def test_one_job_is_chosen_for_each_key_and_the_most_urgent_come_first(seed, mon
     expected = sorted(job.pk for job in one_for_each_key(jobs, lambda job: job.pk))
     assert dead.dry_run().requeue() == dead.requeue() == (len(expected), 0, 0, len(jobs) - len(expected), 0)
     assert sorted(requeued()) == expected
+
+
+@pytest.mark.parametrize(
+    ("task_path", "if_exists", "replaces"),
+    [
+        (PATHS[0], "keep", False),
+        (PATHS[0], None, False),
+        ("shop.removed", None, False),
+        (DEBOUNCED, "keep", False),
+        (DEBOUNCED, None, True),
+        (PATHS[0], "replace", True),
+        (PATHS[0], "debounce", True),
+    ],
+)
+def test_a_plain_requeue_sorts_the_keys_only_if_a_job_replaces_another(task_path, if_exists, replaces):
+    other = make_job("failed", job_key="b", if_exists="keep")
+    first, last = (make_job("failed", task_path=task_path, job_key="a", if_exists=if_exists) for _ in range(2))
+
+    with CaptureQueriesContext(connection) as statements:
+        Job.objects.filter(status="failed").requeue()
+
+    assert sorted(requeued()) == [other.pk, last.pk if replaces else first.pk]
+    assert any("PARTITION BY job_key" in each["sql"] for each in statements) == replaces
 
 
 @pytest.mark.system

@@ -41,9 +41,17 @@ SUPERSEDED_SQL = f"""{_KEYED_SQL}
 SELECT {_TASKS_SQL}, ARRAY(SELECT id FROM keyed WHERE NOT is_last AND (replaces OR %s))
 """
 
+MODES_SQL = 'SELECT DISTINCT task_path COLLATE "C", if_exists COLLATE "C" FROM ({query}) AS selected ({columns})'
+
 
 def superseded(connection: Connection, query: Query, *, keeps_only_last: bool = False) -> set[int]:
     """Return the jobs of *query*, which has KEY_COLUMNS, whose call a later one replaces."""
+    if not keeps_only_last:
+        with connection.cursor() as cursor:  # Few tasks replace, and this is much cheaper than sorting the keys.
+            cursor.execute(MODES_SQL.format(query=query[0], columns=", ".join(KEY_COLUMNS)), query[1])
+            modes = cursor.fetchall()
+        if not any(mode in REPLACING if mode else _replaces(path) for path, mode in modes):
+            return set()
     return set(_run(connection, SUPERSEDED_SQL, KEY_COLUMNS, query, keeps_only_last)[0])
 
 
@@ -106,6 +114,7 @@ def requeue_order(connection: Connection, query: Query, limit: int | None) -> Re
 def _run(connection: Connection, template: str, columns: Sequence[str], query: Query, option: Any) -> list[Any]:
     """Return the columns after the first, which lists the tasks to look up. If one of those replaces, run again."""
     sql, parameters = template.format(columns=", ".join(columns), query=query[0]), query[1]
+    sql = f"SELECT * FROM ({sql}) AS found"  # django-read-only refuses a statement that starts with WITH.
     replacing_tasks: list[str] = []
     with connection.cursor() as cursor:
         while True:
