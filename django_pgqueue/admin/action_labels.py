@@ -309,6 +309,7 @@ BUSY = ngettext_lazy(
 TOO_MANY_MATCHES = _(
     "Nothing was changed, because the search matches more than %(limit)s jobs. Narrow it with a filter."
 )
+TIMED_OUT = _("Nothing was changed, because a query timed out. Filter for fewer jobs, or raise statement_timeout.")
 TOO_MANY_TO_SEARCH = _(
     "Nothing was changed, because searching all jobs takes too long. Select the jobs, or filter by their task."
 )

@@ -35,7 +35,7 @@ from django_pgqueue.core import edit_warnings
 from django_pgqueue.core.backends import backends_in
 from django_pgqueue.core.formatting import AtLeast, format_count
 from django_pgqueue.core.states import Status
-from django_pgqueue.db.base import atomic
+from django_pgqueue.db.base import atomic, sqlstate_of
 from django_pgqueue.exceptions import JobBusy, JobKeyHeld
 from django_pgqueue.models import Job
 from django_pgqueue.models.calls import call_of, describe_doubt, describe_edited_time
@@ -80,6 +80,7 @@ from .action_labels import (
     RUN_AGAIN,
     RUN_NOW,
     START_ANYWAY,
+    TIMED_OUT,
     TOO_MANY_TO_SEARCH,
     UNHOLD,
     ActionLabels,
@@ -449,6 +450,10 @@ class JobActionsAdmin(ReadOnlyAdmin):
         except Exception as error:
             if count := changed_before(error):
                 self.message_user(request, action.done % {"count": count}, messages.WARNING)
+            has_timed_out = sqlstate_of(error) == "57014" and selects_across(request)
+            if has_timed_out and not count and not connections[self.database].in_atomic_block:  # It must roll back.
+                self.message_user(request, TIMED_OUT, messages.ERROR)
+                return None
             if not isinstance(error, IntegrityError):
                 raise
             self.message_user(request, REST_REFERENCED if count else REFERENCED, messages.ERROR)

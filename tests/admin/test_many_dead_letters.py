@@ -1,5 +1,6 @@
 """However many dead letters there are, a list by error says where it stops, and an action on it changes them all."""
 
+import itertools
 import re
 import shlex
 from datetime import timedelta
@@ -8,20 +9,22 @@ from html import unescape
 
 import pytest
 from django.contrib.admin import SimpleListFilter, site
-from django.db import connection
+from django.db import DataError, OperationalError, connection
 from django.test.utils import CaptureQueriesContext
 
 from django_pgqueue.admin import JobAdmin, changelist
 from django_pgqueue.admin.job_pages import dead_letters
-from django_pgqueue.models import Job
+from django_pgqueue.models import Job, querysets
 from django_pgqueue.models.finding import lists, table
 from tests.commands.conftest import pgqueue  # noqa: F401
 from tests.support.admin_pages import (
     LIST,
     NOON,
+    history,
     make_attempt,
     make_job,
     make_jobs,
+    messages_of,
     rows_of,
     run_action,
     shown_ids,
@@ -180,6 +183,20 @@ def test_a_large_confirmation_shows_a_command_for_the_same_jobs(admin, pgqueue, 
     assert WARNING in text_of(page) and pgqueue(*shlex.split(command)).startswith("5 ")
 
 
+@pytest.mark.parametrize("action", ["requeue", "discard"])
+def test_the_confirmation_says_how_the_command_differs(admin, pgqueue, action):  # noqa: F811
+    fail("KeyError", 5)
+    removed = fail("KeyError", backend="removed")
+
+    page = confirm(admin, action, "?status=failed")
+    [command] = command_on(page)
+    pgqueue(*shlex.split(command))
+
+    assert [job.pk for job in Job.objects.filter(status="failed")] == removed
+    assert "except those of a backend that you have removed" in text_of(page) and "time limit" not in text_of(page)
+    assert ("Add --limit or --spread" in text_of(page)) == (action == "requeue")
+
+
 def test_a_small_confirmation_has_no_warning(admin):
     fail("KeyError", 3)
 
@@ -245,3 +262,71 @@ def test_the_warning_says_what_remains_of_an_ended_request(admin, monkeypatch, a
     make_jobs(4, "done")
 
     assert expected in text_of(confirm(admin, action, ""))
+
+
+def timing_out(text, skipped=0, statement="SET LOCAL statement_timeout = 1; SELECT pg_sleep(60)"):
+    """Run *statement* instead of those that contain *text*, apart from the first *skipped* ones."""
+    seen = itertools.count()
+
+    def replace(execute, sql, parameters, *arguments):
+        if text in sql and next(seen) >= skipped:
+            sql, parameters = statement, None
+        return execute(sql, parameters, *arguments)
+
+    return connection.execute_wrapper(replace)
+
+
+READS_KEYS = "selected (id, task_path, job_key"
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("is_atomic", [False, True])
+@pytest.mark.parametrize("fields", [{}, {"limit": "2"}, {"spread": "1h"}])
+def test_a_requeue_that_times_out_says_so_and_can_be_repeated(admin, monkeypatch, is_atomic, fields):
+    monkeypatch.setitem(connection.settings_dict, "ATOMIC_REQUESTS", is_atomic)
+    fail("KeyError", 2)
+
+    with timing_out(READS_KEYS):
+        page = confirm(admin, "requeue", "?status=failed", confirmed="yes", **fields)
+
+    [(level, text)] = messages_of(page)
+    assert level == "error" and text.startswith("Nothing was changed") and "statement_timeout" in text
+    assert not Job.objects.exclude(status="failed") and history() == []
+    confirm(admin, "requeue", "?status=failed", confirmed="yes", **fields)
+    assert not Job.objects.filter(status="failed")
+
+
+@pytest.mark.django_db(transaction=True)
+def test_a_timeout_in_the_transaction_of_a_subclass_rolls_it_back(admin, monkeypatch):
+    monkeypatch.setitem(connection.settings_dict, "ATOMIC_REQUESTS", True)
+    monkeypatch.setattr("django_pgqueue.admin.readonly.is_own_action", lambda *arguments: False)
+    monkeypatch.setattr(querysets, "BATCH_ROWS", 1)
+    fail("KeyError", 2)
+
+    with timing_out("django_admin_log", skipped=1), pytest.raises(OperationalError):
+        confirm(admin, "requeue", "?status=failed", confirmed="yes")
+
+    assert not Job.objects.exclude(status="failed")
+
+
+@pytest.mark.django_db(transaction=True)
+def test_a_timeout_after_the_first_batch_does_not_claim_that_nothing_was_changed(admin, monkeypatch):
+    monkeypatch.setattr(querysets, "BATCH_ROWS", 1)
+    fail("KeyError", 2)
+    admin.raise_request_exception = False
+
+    with timing_out("django_admin_log", skipped=1):
+        response = confirm(admin, "requeue", "?status=failed", confirmed="yes")
+
+    assert response.status_code == 500
+    assert messages_of(admin.get(LIST)) == [("warning", "1 job was requeued.")]
+
+
+@pytest.mark.django_db(transaction=True)
+def test_other_errors_and_selected_jobs_get_no_advice_about_filters(admin):
+    [job_id] = fail("KeyError")
+
+    with timing_out(READS_KEYS, statement="SELECT 1 / 0"), pytest.raises(DataError):
+        confirm(admin, "requeue", "?status=failed", confirmed="yes")
+    with timing_out(READS_KEYS), pytest.raises(OperationalError):
+        run_action(admin, "requeue", Job(pk=job_id))
