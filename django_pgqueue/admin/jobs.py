@@ -285,6 +285,8 @@ class JobAdmin(JobActionsAdmin, JobColumnsAdmin):
             "groups": causes[: dead_letters.SHOWN_GROUPS],
             "groups_are_all": len(causes) <= dead_letters.SHOWN_GROUPS,
             "scanned": scanned,
+            "grouped": dead_letters.SCANNED_JOBS,
+            "sampled": scanned - dead_letters.SCANNED_JOBS if any(cause.is_sampled for cause in causes) else 0,
             "jobs_are_all": scanned < dead_letters.SCANNED_JOBS,
             "dead_letter_actions": self.offered_actions(for_failed_jobs(request), (REQUEUE, DISCARD)),
         }

@@ -11,7 +11,7 @@ from django.utils import timezone
 
 from django_pgqueue.admin.job_pages import dead_letters
 from django_pgqueue.db.monitoring import statistics
-from django_pgqueue.models import Job, querysets
+from django_pgqueue.models import Job, JobAttempt, querysets
 from django_pgqueue.models.calls import calls_by_id
 from tests.support.admin_pages import (
     LIST,
@@ -20,6 +20,7 @@ from tests.support.admin_pages import (
     make_attempt,
     make_job,
     messages_of,
+    new_attempt,
     rows_of,
     run_action,
     shown_ids,
@@ -141,17 +142,17 @@ def jobs_by_task(page):
 
 
 @pytest.mark.parametrize(
-    ("flood", "searched", "expected"),
+    ("flood", "searched", "expected", "summary"),
     [
-        (1, 20, [("charge", "2 jobs"), ("newsletter", "1 job")]),
-        (2, 20, [("newsletter", "2 jobs"), ("charge", "2 jobs")]),
-        (6, 20, [("newsletter", "6 jobs"), ("charge", "2 jobs")]),
-        (7, 20, [("newsletter", "6+ jobs"), ("charge", "2 jobs")]),
-        (7, 8, [("newsletter", "6+ jobs"), ("charge", "1+ jobs")]),
-        (7, 7, [("newsletter", "7+ jobs")]),
+        (1, 20, [("charge", "2 jobs"), ("newsletter", "1 job")], "There are 3 dead letters."),
+        (2, 20, [("newsletter", "2 jobs"), ("charge", "2 jobs")], "covers the newest 4 dead"),
+        (6, 20, [("newsletter", "6 jobs"), ("charge", "2 jobs")], "covers the newest 8 dead"),
+        (7, 20, [("newsletter", "6+ jobs"), ("charge", "2 jobs")], "newest 4 dead letters, and a sample of the 5 "),
+        (7, 8, [("newsletter", "6+ jobs"), ("charge", "1+ jobs")], "newest 4 dead letters, and a sample of the 4 "),
+        (7, 7, [("newsletter", "7+ jobs")], "covers the newest 7 dead"),
     ],
 )
-def test_a_flood_hides_no_other_task_and_low_counts_are_marked(admin, monkeypatch, flood, searched, expected):
+def test_a_flood_hides_no_other_task_and_low_counts_are_marked(admin, monkeypatch, flood, searched, expected, summary):
     monkeypatch.setattr(dead_letters, "SCANNED_JOBS", 4)
     monkeypatch.setattr(statistics, "SEARCHED_DEAD_LETTERS", searched)
     make_dead_letters(2, task_path="shop.charge")
@@ -161,18 +162,66 @@ def test_a_flood_hides_no_other_task_and_low_counts_are_marked(admin, monkeypatc
 
     assert jobs_by_task(page) == expected
     assert page.count("or earlier") == sum("+" in jobs for _, jobs in expected)
-    summary = "There are 3 dead letters." if flood == 1 else f"covers the newest {min(flood + 2, searched)} dead"
     assert summary in page
+    assert ("may be much more frequent" in page) == ("sample" in summary)
 
 
-def test_the_sample_of_a_task_has_its_newest_jobs(monkeypatch):
+def test_the_sample_of_a_task_has_its_newest_job_and_older_ones(monkeypatch):
     monkeypatch.setattr(dead_letters, "SCANNED_JOBS", 2)
     letters = make_dead_letters(5, task_path="shop.charge")
     make_flood(2)
 
     [cause] = [cause for cause in causes() if cause.task_path == "shop.charge"]
 
-    assert (cause.example_id, cause.first_at) == (letters[4].pk, letters[3].finished_at)
+    assert cause.example_id == letters[4].pk and cause.first_at < letters[3].finished_at
+
+
+def make_causes(fingerprints, task_path="shop.charge"):
+    """Make a dead letter for each of *fingerprints*, oldest first."""
+    times = [NOON + timedelta(minutes=number) for number in range(len(fingerprints))]
+    jobs = Job.objects.bulk_create(unsaved_job("failed", task_path=task_path, finished_at=time) for time in times)
+    JobAttempt.objects.bulk_create(
+        new_attempt(job, fingerprint=each, message=each) for job, each in zip(jobs, fingerprints, strict=True)
+    )
+
+
+@pytest.mark.parametrize("fingerprints", ["a" * 60 + "b" * 11, "ab" * 20, "ab" * 40, "abc" * 30], ids=len)
+def test_the_sample_finds_causes_that_are_earlier_or_alternate(monkeypatch, fingerprints):
+    monkeypatch.setattr(dead_letters, "SCANNED_JOBS", 10)
+    make_causes(fingerprints)
+    make_flood(10)
+
+    found = {cause.fingerprint: cause.jobs for cause in causes() if cause.task_path == "shop.charge"}
+
+    assert found.keys() == set(fingerprints) and sum(found.values()) == 10
+
+
+@pytest.mark.parametrize("count", [1, 3, 4, 5, 9])
+def test_the_sample_has_no_job_twice(monkeypatch, count):
+    monkeypatch.setattr(dead_letters, "SCANNED_JOBS", 4)
+    make_causes("abcdefghi"[:count])
+    make_flood(4)
+
+    assert [cause.jobs for cause in causes() if cause.task_path == "shop.charge"] == [1] * min(count, 4)
+
+
+def test_only_a_newest_time_that_the_sample_may_have_missed_is_marked(admin, monkeypatch):
+    monkeypatch.setattr(dead_letters, "SCANNED_JOBS", 10)
+    make_causes("a" * 20 + "b" * 20 + "c" * 8)
+    make_flood(2)
+
+    rows = rows_of(text_of(admin.get(PAGE)), "pgqueue-groups")[1:]
+
+    is_marked = {row[1].split()[-1]: row[3].endswith("or later") for row in rows}
+    assert is_marked == {"a": True, "b": False, "c": False, "unplugged": False}
+
+
+def test_the_newest_time_of_a_task_that_is_not_sampled_is_exact(monkeypatch):
+    monkeypatch.setattr(dead_letters, "SCANNED_JOBS", 4)
+    make_causes("ab")
+    make_flood(9)
+
+    assert [cause.may_have_newer for cause in causes()] == [False] * 3
 
 
 def test_every_task_has_a_cause_if_there_are_more_tasks_than_lookups(monkeypatch):

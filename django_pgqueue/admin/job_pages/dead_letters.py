@@ -5,6 +5,7 @@ Each group links to the job list filtered to that group, where it can be requeue
 
 Finding a job's cause takes a lookup, so only the newest SCANNED_JOBS are all grouped. The older ones, up to
 SEARCHED_DEAD_LETTERS, are sampled: their tasks share SCANNED_JOBS lookups equally, so that one can't hide another.
+A task's sample is spread evenly over its jobs, so that an earlier cause shows too.
 """
 
 from datetime import datetime
@@ -33,7 +34,8 @@ SHOWN_GROUPS = 100
 SHOWN_MESSAGE_CHARS = 200
 
 # The lateral joins find each job's last attempt by index. The message is read for only one job per group. Arrays yield
-# the sample without sorting the older jobs.
+# the sample without sorting the older jobs. It has the first job of a task's array, usually the newest, and one from
+# each later part. A hash picks those, because a fixed stride would miss one of two causes that alternate.
 GROUPS_SQL = """
 WITH newest AS MATERIALIZED (
     SELECT id, task_path, finished_at
@@ -43,7 +45,7 @@ WITH newest AS MATERIALIZED (
      LIMIT %(scanned)s
 ), older AS MATERIALIZED (
     SELECT task_path COLLATE "C", count(*) AS jobs, array_agg(id) AS ids, array_agg(finished_at) AS times,
-           GREATEST(%(scanned)s / count(*) OVER (), 1)::int AS share
+           GREATEST(%(scanned)s / count(*) OVER (), 1)::int AS share, max(finished_at) AS newest_at
       FROM (
         SELECT id, task_path, finished_at
           FROM django_pgqueue_job
@@ -58,7 +60,12 @@ WITH newest AS MATERIALIZED (
       FROM (
         TABLE newest
         UNION ALL
-        SELECT unnest(ids[:share]), task_path COLLATE "default", unnest(times[:share]) FROM older
+        SELECT ids[place], task_path COLLATE "default", times[place]
+          FROM older, unnest(ARRAY(
+                SELECT first + 1 + LEAST(part, 1) * mod(hashint8(part) & 2147483647, (part + 1) * jobs / parts - first)
+                  FROM LEAST(jobs, share) AS parts, generate_series(0, parts - 1) AS part,
+                       LATERAL (SELECT part * jobs / parts AS first) AS bounds
+               )) AS place
       ) AS job
       LEFT JOIN LATERAL (
           SELECT fingerprint
@@ -89,6 +96,7 @@ SELECT task_path,
        first_at,
        example_id,
        task_path IN (SELECT task_path FROM older WHERE jobs > share) AS is_sampled,
+       task_path IN (SELECT task_path FROM older WHERE jobs > share AND newest_at > last_at) AS may_have_newer,
        (SELECT count(*) FROM newest) + (SELECT COALESCE(sum(jobs), 0)::int FROM older) AS searched
   FROM grouped
   LEFT JOIN LATERAL (
@@ -136,6 +144,8 @@ class Cause(NamedTuple):
     last_at: datetime
     first_at: datetime
     example_id: int
+    is_sampled: bool  # whether some of its task's jobs were searched but not grouped
+    may_have_newer: bool  # whether one of those may have failed after *last_at*
 
     @property
     def lower_bound(self) -> str:
@@ -187,9 +197,9 @@ def _read(connection: Connection, older: int) -> tuple[list[Cause], int]:
     """Group the newest dead letters and a sample of that many *older* ones. Then each task gets a group first."""
     parameters = {"scanned": SCANNED_JOBS, "older": older, "groups": SHOWN_GROUPS + 1, "unknown": UNKNOWN_FINGERPRINT}
     found, searched = [], 0
-    for *columns, is_sampled, searched in fetch(connection, GROUPS_SQL, parameters):
+    for *columns, searched in fetch(connection, GROUPS_SQL, parameters):
         cause = Cause(*columns)
-        may_have_more = is_sampled or searched == SCANNED_JOBS + older
+        may_have_more = cause.is_sampled or searched == SCANNED_JOBS + older
         found.append(cause._replace(jobs=AtLeast(cause.jobs)) if may_have_more else cause)
     return found, searched
 
