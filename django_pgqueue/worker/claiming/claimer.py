@@ -127,7 +127,7 @@ class Claimer:
         """Make sure that the next claim finds the newly admitted *jobs*."""
         for job in jobs:
             if self._config.queues.serves(job.queue_name) and job.queue_name not in self.paused:
-                self._cursors.rewind(job.queue_range)
+                self._cursors.include(job.queue_range)
                 if job.is_express:
                     self._express.expect()
 

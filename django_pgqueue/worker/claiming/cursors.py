@@ -118,7 +118,11 @@ class Cursors:
 
     def released(self, job: ClaimedJob) -> None:
         """Rewind a cursor to *job*, which this child has released."""
-        self.rewind(QueueRange(job.queue_name, job.priority, job.available_at, job.id, due_in=0.0))
+        self.include(QueueRange(job.queue_name, job.priority, job.available_at, job.id, due_in=0.0))
+
+    def include(self, job: QueueRange) -> None:
+        """Rewind a cursor to a *job* that this child has released or admitted."""
+        self.rewind(job)
         # The next claim reads few dead entries, so it must not delay the scans that find more urgent jobs.
         self._before_scan.pop((job.queue_name, job.priority), None)
 

@@ -6,12 +6,14 @@ from types import SimpleNamespace
 import pytest
 from django.utils import timezone
 
+from django_pgqueue.db.limits.admission import Admitted
 from django_pgqueue.models import Job
 from django_pgqueue.worker.claiming import cursors, scanner
 from django_pgqueue.worker.claiming.claimer import ExpressShare
 from django_pgqueue.worker.claiming.scanner import Scanner
 from tests.support.drivers import ClaimerDriver
 from tests.support.helpers import INSERT_JOB_SQL, actor, enqueue, enqueue_jobs, sql, worker_session
+from tests.support.rows import ago, insert
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -262,3 +264,27 @@ def test_express_jobs_get_half_of_the_starts_until_none_is_left():
         started += ("E" if is_express else "-") * wanted
 
     assert (started, share.is_next) == ("EE--E---", False)
+
+
+def test_admissions_do_not_postpone_the_scan_that_finds_a_higher_priority(driver, claimer, clock, monkeypatch):
+    claim_seconds, record_claim = 0.01, Scanner.claimed
+
+    def claimed(self, jobs, wanted, took):
+        clock.now += claim_seconds
+        record_claim(self, jobs, wanted, claim_seconds)
+
+    def admit_and_claim(age):
+        """An admitted job keeps its time, so it is usually before the cursor."""
+        job_id = insert(available_at=(time := ago(age)))
+        claimer.admitted([Admitted("default", 0, time.timestamp(), job_id, "order:7", is_express=False)])
+        return job_id, driver.claim(1)
+
+    monkeypatch.setattr(Scanner, "claimed", claimed)
+    enqueue_jobs(5)
+    driver.claim_all(3, wanted=1)
+    admitted, claimed_ids = admit_and_claim(60)
+    urgent = enqueue(priority=10)
+
+    claims = round(2 * scanner.MIN_BUSY_PAUSE_SECONDS / claim_seconds)
+    assert claimed_ids == [admitted]
+    assert any(admit_and_claim(61 + number)[1] == [urgent] for number in range(claims))
