@@ -13,9 +13,13 @@ _IS_OLD = """(status COLLATE "C" = 'done' OR status = 'cancelled' AND cancel_rea
        AND finished_at < clock_timestamp() - make_interval(secs => %(older_than)s::float8)
        AND backend <> ALL(%(foreign_backends)s::text[])"""
 
+# A plain = could read a whole fan-out for each other job; see `dependencies.checks.FAN_OUT_SQL`.
+_DEPENDENTS = """SELECT true FROM django_pgqueue_jobdependency WHERE depends_on_id = ANY(ARRAY[job.id])
+              ORDER BY depends_on_id, job_id"""
+
 # Deleting a job updates the rows of all its dependents at once. With this many, they have to be pruned first.
 _HAS_FEW_DEPENDENTS = f"""NOT EXISTS (
-           SELECT FROM django_pgqueue_jobdependency WHERE depends_on_id = job.id OFFSET {MAX_RELATED_ROWS}
+           {_DEPENDENTS} OFFSET {MAX_RELATED_ROWS}
        )"""
 
 # Any job that isn't done may still run or be requeued, and then needs its dependencies.
@@ -34,11 +38,12 @@ WITH scanned AS MATERIALIZED (
     SELECT job.id
       FROM unnest(ARRAY(SELECT id FROM scanned WHERE is_old ORDER BY id)) AS job(id)
      CROSS JOIN LATERAL (
-            SELECT FROM django_pgqueue_jobattempt WHERE job_id = job.id
+            SELECT true FROM django_pgqueue_jobattempt WHERE job_id = job.id
             UNION ALL
-            SELECT FROM django_pgqueue_jobdependency WHERE job_id = job.id
+            (SELECT true FROM django_pgqueue_jobdependency WHERE job_id = ANY(ARRAY[job.id])
+              ORDER BY job_id, depends_on_id LIMIT %(related)s + 1)
             UNION ALL
-            SELECT FROM django_pgqueue_jobdependency WHERE depends_on_id = job.id
+            ({_DEPENDENTS} LIMIT %(related)s + 1)
             OFFSET 0
          ) AS related
     OFFSET %(related)s
@@ -95,8 +100,7 @@ SELECT id, is_overdue, date_part('epoch', clock_timestamp()) - date_part('epoch'
   FROM (
     SELECT id, finished_at, row_number() OVER (ORDER BY id ROWS UNBOUNDED PRECEDING) AS position,
            created_at >= clock_timestamp() - make_interval(secs => %(older_than)s::float8) AS is_new,
-           {_IS_OLD} AND (SELECT true FROM django_pgqueue_jobdependency WHERE depends_on_id = job.id LIMIT 1) IS NULL
-               AS is_overdue
+           {_IS_OLD} AND ({_DEPENDENTS} LIMIT 1) IS NULL AS is_overdue
       FROM django_pgqueue_job AS job
      ORDER BY id
      LIMIT %(limit)s

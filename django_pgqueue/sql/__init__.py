@@ -17,7 +17,7 @@ CURRENT = (
     "dependency_requests_1",
     "expiry_1",
     "enqueue_2",
-    "pruning_1",
+    "pruning_2",
     "schedules_1",
     "views_3",
     "blocked_jobs_1",

@@ -44,7 +44,7 @@ TESTS = {
     "db/child_sessions.py": ("worker/maintenance/test_left_sessions.py",),
     "db/monitoring/commits.py": ("db/test_commit_waits.py",),
     "db/pruning.py": _PRUNING,
-    "sql/pruning_1.sql": _PRUNING,
+    "sql/pruning_2.sql": _PRUNING,
     "db/done_jobs.py": ("db/test_done_jobs.py", "models/test_finding.py"),
     "db/expiry.py": _EXPIRY,
     "sql/expiry_1.sql": _EXPIRY,

@@ -1,0 +1,20 @@
+-- Return those of *ids* on which a job depends whose status is not in *ignored*. As a volatile function, this has its
+-- own snapshot, so it also sees a dependent that was committed just before the caller locked these jobs.
+--
+-- Earlier releases call pgqueue_needed_jobs() instead.
+CREATE OR REPLACE FUNCTION pgqueue_jobs_with_dependents(ids bigint[], ignored text[]) RETURNS bigint[] LANGUAGE plpgsql
+SET enable_seqscan = off
+AS $$
+BEGIN
+    RETURN ARRAY(
+        SELECT needed.id
+          FROM unnest(ids) AS needed(id)
+         CROSS JOIN LATERAL (
+                SELECT FROM django_pgqueue_jobdependency
+                 WHERE depends_on_id = ANY(ARRAY[needed.id])  -- see FAN_OUT_SQL in db/dependencies/checks.py
+                   AND (SELECT status FROM django_pgqueue_job WHERE id = job_id) <> ALL(ignored)
+                 ORDER BY depends_on_id, job_id
+                 LIMIT 1
+             ) AS dependent
+    );
+END $$;
