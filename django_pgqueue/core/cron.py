@@ -147,7 +147,10 @@ def describe(expression: str) -> str:
     parts = map(_list_uneven_steps, FIELDS, (minute, hour, day, month, weekday))
     description = Expression([*seconds, *parts])
     description.day_and = matches.day_and
-    return description.explain()
+    text = description.explain()
+    for digit, ending in (("1", "st"), ("2", "nd"), ("3", "rd")):  # cronsim writes "21th"
+        text = re.sub(rf"(?<=[2-9]{digit})th", ending, text)
+    return text.replace("of every month", "of months that have one") if day in ("29", "30", "31") else text
 
 
 def _list_uneven_steps(field: Field, text: str) -> str:

@@ -21,6 +21,7 @@ from contextlib import suppress
 from functools import cache, lru_cache
 from typing import Any, NamedTuple, TypeVar
 
+from django.core.files import File
 from django.db.models import Model, QuerySet
 from django.utils.datastructures import MultiValueDict
 from django.utils.functional import Promise
@@ -459,6 +460,8 @@ def _advice_for(value: Any) -> str:
         return "Instead of a model instance, pass its pk."
     if isinstance(value, QuerySet):
         return "Instead of a queryset, pass a list of pks."
+    if isinstance(value, File):
+        return "Save the file in a storage that workers share, and pass its name."
     if isinstance(value, typed_values.TYPES):
         return "Use a string. Only the arguments and results of django_pgqueue's @task keep this type."
     if type(value).__module__ == "numpy":  # NumPy calls its Boolean type "bool".

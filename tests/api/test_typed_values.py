@@ -9,6 +9,8 @@ from uuid import UUID, uuid4
 from zoneinfo import ZoneInfo
 
 import pytest
+from django.core.files.base import ContentFile
+from django.core.files.uploadedfile import SimpleUploadedFile
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -189,6 +191,14 @@ def test_a_task_of_djangos_decorator_accepts_only_json():
 def test_a_model_instance_is_refused(admin_user):
     with pytest.raises(TypeError, match=r"User, which cannot be stored .* pass its pk"):
         tasks.mirror.enqueue({"user": admin_user})
+
+
+@pytest.mark.parametrize(
+    "file", [SimpleUploadedFile("prices.csv", b"a,b"), ContentFile(b"a,b")], ids=["upload", "content"]
+)
+def test_a_file_is_refused_with_advice_that_works_in_a_worker(file):
+    with pytest.raises(TypeError, match="Save the file in a storage that workers share, and pass its name"):
+        tasks.mirror.enqueue({"prices": file})
 
 
 @pytest.mark.parametrize("backend_class", [ImmediateBackend, DummyBackend])
