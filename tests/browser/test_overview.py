@@ -221,3 +221,16 @@ def test_worker_is_drained_and_resumed_from_the_job_list(visit, start_worker):
     page.get_by_role("button", name="Resume claiming").press("Enter")
 
     wait_until(lambda: row(job.pk, "status") == ("done",), "the job")
+
+
+@pytest.mark.parametrize("width", [320, 390, 641, 1101, 1280, 1440])
+def test_a_capped_number_stays_inside_its_card(visit, width):
+    make_job()
+    page = visit(viewport={"width": width, "height": 900})
+    page.goto(OVERVIEW)
+
+    overflows = page.locator(".pgqueue-numbers .pgqueue-value").evaluate_all(
+        "values => values.map(each => (each.textContent = '250,000+', each.scrollWidth - each.clientWidth))"
+    )
+
+    assert overflows == [0] * 6
