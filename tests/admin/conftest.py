@@ -1,7 +1,6 @@
 import pytest
 from django.template.base import VariableNode
 
-from tests.commands.conftest import pgqueue  # noqa: F401
 from tests.support.admin_pages import LIST, OVERVIEW
 
 # The navigation bar, in its order.

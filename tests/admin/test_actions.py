@@ -14,9 +14,6 @@ from tests.support.admin_pages import (
     actions_of,
     history,
     locked_elsewhere,
-    make_attempt,
-    make_job,
-    make_jobs,
     messages_of,
     no_lock_wait,
     page_actions,
@@ -27,6 +24,7 @@ from tests.support.admin_pages import (
     sql_of,
     text_of,
 )
+from tests.support.jobs import make_attempt, make_job, make_jobs
 
 # Per action: source status, resulting status, message for one job, message for several, history entry.
 ACTIONS = {

@@ -14,18 +14,8 @@ from django.utils import timezone
 from django_pgqueue.admin import JobAdmin, changelist, filters
 from django_pgqueue.models import Job
 from django_pgqueue.models.finding import table
-from tests.support.admin_pages import (
-    LIST,
-    cells_of,
-    filter_choices,
-    make_attempt,
-    make_job,
-    make_jobs,
-    shown_ids,
-    sql_of,
-    text_of,
-    unsaved_job,
-)
+from tests.support.admin_pages import LIST, cells_of, filter_choices, shown_ids, sql_of, text_of
+from tests.support.jobs import make_attempt, make_job, make_jobs, unsaved_job
 from tests.support.rows import from_now
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("in_english")]

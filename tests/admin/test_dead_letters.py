@@ -13,20 +13,8 @@ from django_pgqueue.admin.job_pages import dead_letters
 from django_pgqueue.db.monitoring import statistics
 from django_pgqueue.models import Job, JobAttempt, querysets
 from django_pgqueue.models.calls import calls_by_id
-from tests.support.admin_pages import (
-    LIST,
-    NOON,
-    history,
-    make_attempt,
-    make_job,
-    messages_of,
-    new_attempt,
-    rows_of,
-    run_action,
-    shown_ids,
-    text_of,
-    unsaved_job,
-)
+from tests.support.admin_pages import LIST, history, messages_of, rows_of, run_action, shown_ids, text_of
+from tests.support.jobs import NOON, make_attempt, make_job, new_attempt, unsaved_job
 
 PAGE = f"{LIST}dead-letters/"
 

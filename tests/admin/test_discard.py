@@ -3,19 +3,9 @@
 import pytest
 
 from django_pgqueue.models import Job, JobAttempt, querysets
-from tests.support.admin_pages import (
-    LIST,
-    history,
-    locked_elsewhere,
-    make_attempt,
-    make_job,
-    make_jobs,
-    messages_of,
-    run_action,
-    run_page_action,
-    text_of,
-)
+from tests.support.admin_pages import LIST, history, locked_elsewhere, messages_of, run_action, run_page_action, text_of
 from tests.support.helpers import run_sql
+from tests.support.jobs import make_attempt, make_job, make_jobs
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("in_english")]
 

@@ -16,6 +16,7 @@ from tests.support.admin_pages import messages_of, text_of
 from tests.support.effects import Gateway, run_attempt, run_next_attempt
 from tests.support.forms import submit_form
 from tests.support.helpers import row
+from tests.support.jobs import make_job
 
 LIST = reverse("admin:django_pgqueue_effect_changelist")
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("in_english")]
@@ -138,7 +139,7 @@ def test_held_job_links_to_its_effect_instead_of_offering_to_unhold(admin, pgque
 @pytest.fixture
 def in_doubt():
     """Three effects that each hold a job, and one whose job was cancelled since."""
-    jobs = [admin_pages.make_job(status) for status in ("held", "held", "held", "cancelled")]
+    jobs = [make_job(status) for status in ("held", "held", "held", "cancelled")]
     return [
         Effect.objects.create(key=f"k{job.pk}", token=f"t{job.pk}", status="unknown", job_id=job.pk, held_jobs=[job.pk])
         for job in jobs
@@ -226,7 +227,7 @@ def test_only_an_explicit_limit_applies_to_an_answer(pgqueue, in_doubt, monkeypa
 
 def test_the_shell_lists_each_state_and_answers_only_what_is_in_doubt(pgqueue):
     assert (pgqueue("effects"), pgqueue.errors) == ("", "No matching effects.\n")
-    held = admin_pages.make_job("held").pk
+    held = make_job("held").pk
     begin(connection, Execution("running", "a", None), None)
     for status in ("happened", "unstored", "begun"):
         Effect.objects.create(key=status, token="t", status=status, job_id=held, held_jobs=[held])

@@ -7,8 +7,9 @@ import pytest
 from django_pgqueue.admin import filters
 from django_pgqueue.models import Job
 from django_pgqueue.models.finding import table
-from tests.support.admin_pages import LIST, NOON, make_job, run_action, shown_ids, text_of
+from tests.support.admin_pages import LIST, run_action, shown_ids, text_of
 from tests.support.helpers import backend
+from tests.support.jobs import NOON, make_job
 
 pytestmark = pytest.mark.django_db
 

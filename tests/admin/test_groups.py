@@ -10,7 +10,8 @@ from django.utils import timezone
 from django_pgqueue.admin.job_pages import groups
 from django_pgqueue.models import Job
 from django_pgqueue.overrides import override_limit
-from tests.support.admin_pages import LIST, make_job, rows_of, shown_ids, text_of, unsaved_job
+from tests.support.admin_pages import LIST, rows_of, shown_ids, text_of
+from tests.support.jobs import make_job, unsaved_job
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("in_english")]
 

@@ -17,13 +17,8 @@ from django_pgqueue.models.calls import call_of
 from django_pgqueue.models.finding import table
 from tests.support.admin_pages import (
     LIST,
-    NOON,
     history,
     locked_elsewhere,
-    make_attempt,
-    make_failed_dependencies,
-    make_job,
-    make_jobs,
     messages_of,
     page_actions,
     page_of,
@@ -35,6 +30,7 @@ from tests.support.admin_pages import (
 )
 from tests.support.app import action_tasks, admin_tasks
 from tests.support.helpers import backend
+from tests.support.jobs import NOON, make_attempt, make_failed_dependencies, make_job, make_jobs
 
 LATER = timezone.now() + timedelta(days=1)
 # Per action: its permission, a job to which it applies, and the form's data.

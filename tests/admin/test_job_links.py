@@ -10,8 +10,9 @@ from django.urls import path
 
 from django_pgqueue.admin import EffectAdmin, WorkerAdmin, register_all
 from django_pgqueue.models import Effect, Worker
-from tests.support.admin_pages import OVERVIEW, facts_of, make_attempt, make_job, page_of, rows_of, text_of
+from tests.support.admin_pages import OVERVIEW, facts_of, page_of, rows_of, text_of
 from tests.support.helpers import second_connection, sql
+from tests.support.jobs import make_attempt, make_job
 from tests.support.monitoring import make_worker
 
 NAME = "web-1:7064:b4b191d5"

@@ -16,16 +16,12 @@ from django_pgqueue.models import Job, Worker
 from django_pgqueue.models.calls import json_columns
 from tests.support.admin_pages import (
     LIST,
-    NOON,
     cells_of,
     facts_of,
     filter_choices,
     history,
     lock_modes,
     locked_elsewhere,
-    make_attempt,
-    make_job,
-    make_jobs,
     messages_of,
     page_of,
     requeue_selected,
@@ -36,6 +32,7 @@ from tests.support.admin_pages import (
     without_tags,
 )
 from tests.support.helpers import run_sql
+from tests.support.jobs import NOON, make_attempt, make_job, make_jobs
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("in_english")]
 

@@ -16,22 +16,10 @@ from django_pgqueue.admin import JobAdmin, changelist
 from django_pgqueue.admin.job_pages import dead_letters
 from django_pgqueue.models import Job, querysets
 from django_pgqueue.models.finding import lists, table
-from tests.commands.conftest import pgqueue  # noqa: F401
-from tests.support.admin_pages import (
-    LIST,
-    NOON,
-    history,
-    make_attempt,
-    make_job,
-    make_jobs,
-    messages_of,
-    rows_of,
-    run_action,
-    shown_ids,
-    text_of,
-)
+from tests.support.admin_pages import LIST, history, messages_of, rows_of, run_action, shown_ids, text_of
 from tests.support.app.tasks import add
 from tests.support.helpers import backend
+from tests.support.jobs import NOON, make_attempt, make_job, make_jobs
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("in_english")]
 
@@ -173,7 +161,7 @@ def test_a_confirmation_does_not_quote_a_job_that_the_user_may_not_open(admin, m
         ("run_again", "?status=done"),
     ],
 )
-def test_a_large_confirmation_shows_a_command_for_the_same_jobs(admin, pgqueue, action, query):  # noqa: F811
+def test_a_large_confirmation_shows_a_command_for_the_same_jobs(admin, pgqueue, action, query):
     for status in ("failed", "cancelled", "done"):
         fail("KeyError", 5, status=status)
 
@@ -184,7 +172,7 @@ def test_a_large_confirmation_shows_a_command_for_the_same_jobs(admin, pgqueue, 
 
 
 @pytest.mark.parametrize("action", ["requeue", "discard"])
-def test_the_confirmation_says_how_the_command_differs(admin, pgqueue, action):  # noqa: F811
+def test_the_confirmation_says_how_the_command_differs(admin, pgqueue, action):
     fail("KeyError", 5)
     removed = fail("KeyError", backend="removed")
 

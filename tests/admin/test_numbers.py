@@ -11,8 +11,6 @@ from django_pgqueue.models import Effect, Pause, ScheduleProgress
 from tests.support.admin_pages import (
     LIST,
     OVERVIEW,
-    make_attempt,
-    make_job,
     numbers_of,
     page_of,
     rows_of,
@@ -22,6 +20,7 @@ from tests.support.admin_pages import (
     text_of,
 )
 from tests.support.app import admin_tasks
+from tests.support.jobs import make_attempt, make_job
 from tests.support.monitoring import make_worker
 from tests.support.schedules import make_schedule
 

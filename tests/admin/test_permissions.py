@@ -19,9 +19,10 @@ from django_pgqueue.admin.actions import ACTIONS_ARE_ON_PAGES
 from django_pgqueue.models import Effect, Job, Pause, QuotaState, TaskPause
 from django_pgqueue.models.tables import queue_models
 from django_pgqueue.overrides import override_limit
-from tests.support.admin_pages import make_failed_dependencies, make_job, run_page_action
+from tests.support.admin_pages import run_page_action
 from tests.support.app.tasks import nothing
 from tests.support.helpers import run_sql
+from tests.support.jobs import make_failed_dependencies, make_job
 from tests.support.monitoring import make_worker
 from tests.support.rows import HOUR, ago, from_now
 from tests.support.schedules import make_schedule

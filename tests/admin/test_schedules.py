@@ -13,10 +13,11 @@ from django_pgqueue import registry
 from django_pgqueue.admin import ScheduleAdmin
 from django_pgqueue.compat import DummyBackend
 from django_pgqueue.models import Job, Schedule, ScheduleProgress
-from tests.support.admin_pages import NOON, facts_of, history, make_job, messages_of, text_of
+from tests.support.admin_pages import facts_of, history, messages_of, text_of
 from tests.support.app import action_tasks, admin_tasks, tasks
 from tests.support.forms import submit_form
 from tests.support.helpers import backend, run_sql
+from tests.support.jobs import NOON, make_job
 from tests.support.schedules import make_schedule
 
 LIST = "/admin/django_pgqueue/schedule/"

@@ -13,9 +13,10 @@ from django.utils import timezone
 
 from django_pgqueue.management.commands.pgqueue import Command
 from django_pgqueue.models import Effect, Job, ScheduleProgress, Worker
-from tests.support.admin_pages import LIST, make_attempt, make_job, run_action, shown_ids, text_of
+from tests.support.admin_pages import LIST, run_action, shown_ids, text_of
 from tests.support.app import admin_tasks
 from tests.support.helpers import run_sql
+from tests.support.jobs import make_attempt, make_job
 from tests.support.schedules import make_schedule
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("in_english")]

@@ -32,7 +32,6 @@ from tests.support.helpers import (
     backend,
     claim_one,
     database_alias,
-    enqueue,
     make_due,
     pid_of,
     row,
@@ -41,6 +40,7 @@ from tests.support.helpers import (
     sql,
     wait_until,
 )
+from tests.support.jobs import enqueue
 from tests.support.slots import ended, submit
 
 committing = pytest.mark.django_db(transaction=True)

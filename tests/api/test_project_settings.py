@@ -9,7 +9,8 @@ from django_pgqueue.problems import find_problems
 from django_pgqueue.testing import run_jobs
 from tests.support.app.tasks import add
 from tests.support.documents import ROOT
-from tests.support.helpers import backend, database_alias, enqueue
+from tests.support.helpers import backend, database_alias
+from tests.support.jobs import enqueue
 from tests.support.projects import Project
 from tests.support.schedules import make_schedule
 

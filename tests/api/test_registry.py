@@ -19,7 +19,8 @@ from django_pgqueue.exceptions import TaskTimeout
 from django_pgqueue.testing import run_jobs
 from django_pgqueue.worker.child.startup.schedule_sync import read_schedules
 from tests.support.app import tasks
-from tests.support.helpers import InThread, enqueue, row
+from tests.support.helpers import InThread, row
+from tests.support.jobs import enqueue
 
 TASK = "from django_pgqueue import task\n\n@task\ndef index():\n    return 'indexed'\n"
 SCHEDULED = "from django_pgqueue import schedule\n" + TASK.replace("@task", "@schedule({})\n@task")

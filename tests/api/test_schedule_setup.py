@@ -7,12 +7,12 @@ from django.core.management import CommandError
 
 from django_pgqueue.models import Job, Schedule, ScheduleProgress
 from django_pgqueue.testing import run_jobs
-from tests.commands.conftest import pgqueue as pgqueue
 from tests.support.admin_pages import OVERVIEW, messages_of, text_of
 from tests.support.app.keyed_tasks import ordered
 from tests.support.documents import DOCS, blocks
+from tests.support.jobs import insert
 from tests.support.monitoring import problems
-from tests.support.rows import ago, insert
+from tests.support.rows import ago
 from tests.support.schedules import RARELY, RARELY_SECONDS, SchedulingWorker, make_schedule, make_tick
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("in_english")]

@@ -8,7 +8,8 @@ from django_pgqueue.core.outcomes import MAX_SNOOZES, Snoozed
 from django_pgqueue.models import Job, JobAttempt
 from django_pgqueue.testing import run_jobs
 from tests.support.app.tasks import snooze
-from tests.support.helpers import claim_of, claim_one, enqueue, make_due, row
+from tests.support.helpers import claim_of, claim_one, make_due, row
+from tests.support.jobs import enqueue
 
 pytestmark = pytest.mark.django_db
 

@@ -6,7 +6,8 @@ from datetime import timedelta
 import pytest
 
 from django_pgqueue.models import Job
-from tests.support.admin_pages import LIST, make_failed_dependencies, unsaved_job
+from tests.support.admin_pages import LIST
+from tests.support.jobs import make_failed_dependencies, unsaved_job
 
 try:
     from playwright.sync_api import expect

@@ -2,9 +2,10 @@
 
 import pytest
 
-from tests.support.admin_pages import LIST, NOON, make_job
+from tests.support.admin_pages import LIST
 from tests.support.app.action_tasks import latest
 from tests.support.helpers import row
+from tests.support.jobs import NOON, make_job
 from tests.support.rows import HOUR, from_now
 
 from .conftest import violations

@@ -7,7 +7,8 @@ from django.utils import timezone
 
 from tests.admin.conftest import MAIN_PAGES
 from tests.support import busy_site
-from tests.support.admin_pages import LIST, make_attempt, make_job, page_of
+from tests.support.admin_pages import LIST, page_of
+from tests.support.jobs import make_attempt, make_job
 from tests.support.monitoring import append, make_worker
 from tests.support.schedules import make_schedule
 

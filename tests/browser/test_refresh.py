@@ -5,8 +5,9 @@ from datetime import timedelta
 import pytest
 
 from django_pgqueue.models import Job
-from tests.support.admin_pages import LIST, NOON, make_attempt, make_job, make_jobs, page_of
+from tests.support.admin_pages import LIST, page_of
 from tests.support.helpers import wait_until
+from tests.support.jobs import NOON, make_attempt, make_job, make_jobs
 
 try:
     from playwright.sync_api import expect

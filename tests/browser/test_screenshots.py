@@ -7,7 +7,8 @@ from django.utils import timezone
 
 from django_pgqueue.admin import filters
 from django_pgqueue.models import Job, Schedule, ScheduleProgress
-from tests.support.admin_pages import LIST, page_of, unsaved_job
+from tests.support.admin_pages import LIST, page_of
+from tests.support.jobs import unsaved_job
 from tests.support.schedules import make_schedule
 
 SCHEDULES = "/admin/django_pgqueue/schedule/"

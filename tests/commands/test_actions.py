@@ -14,12 +14,13 @@ from django_pgqueue.db.controls import paused_tasks
 from django_pgqueue.management.subcommands.actions import JOB_ACTIONS
 from django_pgqueue.models import Job, Worker
 from django_pgqueue.testing import run_jobs
-from tests.support.admin_pages import locked_elsewhere, make_job, make_jobs
+from tests.support.admin_pages import locked_elsewhere
 from tests.support.app.admin_tasks import log_in
 from tests.support.app.command_tasks import charge, invoice
 from tests.support.app.tasks import add, nothing
 from tests.support.app.worker_tasks import fail
 from tests.support.helpers import backend, row, second_connection, sql
+from tests.support.jobs import make_job, make_jobs
 
 pytestmark = pytest.mark.django_db
 

@@ -22,9 +22,9 @@ from django_pgqueue.monitoring.doctor import examine
 from django_pgqueue.problems import find_problems
 from django_pgqueue.problems.blocked_jobs import stalled_groups
 from django_pgqueue.worker.log_writer import LogWriter
-from tests.support.admin_pages import make_attempt, make_job
 from tests.support.app.worker_tasks import fail
 from tests.support.helpers import backend
+from tests.support.jobs import make_attempt, make_job
 from tests.support.monitoring import register_fake_worker
 from tests.support.schedules import make_schedule
 

@@ -9,10 +9,10 @@ from django_pgqueue.management.subcommands import filters, listing
 from django_pgqueue.management.subcommands.actions import JOB_ACTIONS
 from django_pgqueue.models import Job
 from django_pgqueue.models.finding import table
-from tests.support.admin_pages import make_attempt, make_job
 from tests.support.app.tasks import add
 from tests.support.commands import subcommand_parsers
 from tests.support.helpers import second_connection, sql
+from tests.support.jobs import make_attempt, make_job
 from tests.support.rows import HOUR, from_now
 
 pytestmark = pytest.mark.django_db

@@ -13,10 +13,10 @@ from django.db import connections
 from django_pgqueue.management.commands import runworker
 from django_pgqueue.management.subcommands.actions import JOB_ACTIONS
 from django_pgqueue.models import Job, Pause
-from tests.support.admin_pages import make_job
 from tests.support.app.tasks import add, echo, nothing
 from tests.support.commands import parser_of, subcommand_parsers
 from tests.support.helpers import backend
+from tests.support.jobs import make_job
 from tests.support.monitoring import register_fake_worker
 
 pytestmark = pytest.mark.django_db

@@ -17,10 +17,11 @@ from django_pgqueue.management.subcommands import paused_tasks as subcommand
 from django_pgqueue.models import Job, Pause, TaskPause, Worker
 from django_pgqueue.monitoring.prometheus import StatsCollector
 from django_pgqueue.monitoring.wait_reasons import task_pause
-from tests.support.admin_pages import LIST, OVERVIEW, make_job, messages_of, page_of, run_action, text_of
+from tests.support.admin_pages import LIST, OVERVIEW, messages_of, page_of, run_action, text_of
 from tests.support.app.paused_tasks import harmful
 from tests.support.forms import submit_form
-from tests.support.helpers import backend, claim_one, enqueue, new_job, run_sql
+from tests.support.helpers import backend, claim_one, run_sql
+from tests.support.jobs import enqueue, make_job, new_job
 from tests.support.monitoring import append, problems, register_fake_worker
 from tests.support.roles import worker_role as worker_role
 from tests.support.rows import ago, locked

@@ -16,11 +16,11 @@ from django_pgqueue.db.controls import actions, paused_queues
 from django_pgqueue.management.subcommands import stats
 from django_pgqueue.models import Figures, Job, querysets
 from django_pgqueue.testing import run_jobs
-from tests.support.admin_pages import NOON, make_attempt, make_failed_dependencies, make_job, make_jobs
 from tests.support.app.command_tasks import charge
 from tests.support.app.tasks import add, nothing
 from tests.support.app.worker_tasks import fail
-from tests.support.helpers import backend, claim_one, enqueue, name_of, row, run_sql, second_connection, sql
+from tests.support.helpers import backend, claim_one, name_of, row, run_sql, second_connection, sql
+from tests.support.jobs import NOON, enqueue, make_attempt, make_failed_dependencies, make_job, make_jobs
 from tests.support.monitoring import append, make_worker
 
 pytestmark = pytest.mark.django_db

@@ -8,7 +8,7 @@ from django.core.management import call_command
 
 from django_pgqueue.management.subcommands import base
 from django_pgqueue.models import Job, querysets
-from tests.support.admin_pages import make_jobs
+from tests.support.jobs import make_jobs
 
 pytestmark = pytest.mark.django_db
 

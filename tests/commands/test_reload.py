@@ -16,7 +16,8 @@ from django_pgqueue.management import reloader
 from django_pgqueue.management.reloader import Watcher
 from tests.settings import database_url
 from tests.support.documents import ROOT
-from tests.support.helpers import PATIENCE_SECONDS, enqueue, row, wait_until
+from tests.support.helpers import PATIENCE_SECONDS, row, wait_until
+from tests.support.jobs import enqueue
 from tests.support.process_groups import signal_group
 from tests.support.workers import children_of, is_alive, wait_for_status
 

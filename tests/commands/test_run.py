@@ -23,7 +23,7 @@ from django_pgqueue.models.managers import JobManager
 from django_pgqueue.signals import worker_process_started
 from django_pgqueue.testing import run_jobs
 from tests.settings import database_url
-from tests.support.admin_pages import locked_elsewhere, make_job
+from tests.support.admin_pages import locked_elsewhere
 from tests.support.app import tasks
 from tests.support.app.command_tasks import charge, pause_at_breakpoint
 from tests.support.app.models import Mark
@@ -31,6 +31,7 @@ from tests.support.app.tasks import act, act_async, act_atomically, act_with_con
 from tests.support.app.worker_tasks import leave_transaction_open
 from tests.support.documents import ROOT
 from tests.support.helpers import PATIENCE_SECONDS, InThread, backend, claim_jobs, job_trigger, row, run_sql, wait_until
+from tests.support.jobs import make_job
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

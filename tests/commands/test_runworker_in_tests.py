@@ -16,7 +16,8 @@ from tests.support.app import tasks
 from tests.support.app.models import Mark
 from tests.support.app.worker_tasks import leave_mark
 from tests.support.documents import ROOT
-from tests.support.helpers import backend, enqueue
+from tests.support.helpers import backend
+from tests.support.jobs import enqueue
 
 
 def run_burst(**flags):

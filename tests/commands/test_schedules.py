@@ -6,7 +6,7 @@ import pytest
 from django.core.management import CommandError
 
 from django_pgqueue.models import Job, Schedule, ScheduleProgress
-from tests.support.admin_pages import NOON
+from tests.support.jobs import NOON
 from tests.support.schedules import make_schedule
 
 pytestmark = pytest.mark.django_db

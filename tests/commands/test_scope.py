@@ -11,9 +11,9 @@ from django_pgqueue.db.controls import paused_queues, paused_tasks
 from django_pgqueue.management.subcommands import paused_tasks as pause_task
 from django_pgqueue.management.subcommands.actions import JOB_ACTIONS
 from django_pgqueue.models import Effect, Job, Pause, Schedule, TaskPause, Worker
-from tests.support.admin_pages import make_job
 from tests.support.app.tasks import add
 from tests.support.helpers import backend
+from tests.support.jobs import make_job
 from tests.support.monitoring import make_worker
 from tests.support.rows import HOUR, from_now
 from tests.support.schedules import make_schedule

@@ -9,10 +9,10 @@ from django.core.management import CommandError, call_command
 from django.db import connection
 
 from django_pgqueue.models import DeferredCall, Job, Schedule
-from tests.support.admin_pages import make_job
 from tests.support.app import tasks
 from tests.support.documents import DOCS, blocks
 from tests.support.helpers import backend, claim_one, run_sql, second_connection, sql
+from tests.support.jobs import make_job
 from tests.support.monitoring import findings
 from tests.support.schedules import SchedulingWorker, make_schedule, make_tick
 

@@ -12,10 +12,11 @@ from django_pgqueue.core.times import parse_when
 from django_pgqueue.models import Job, Pause, TaskPause
 from django_pgqueue.overrides import list_overrides, override_limit
 from django_pgqueue.testing import run_jobs
-from tests.support.admin_pages import LIST, make_job, messages_of, run_action
+from tests.support.admin_pages import LIST, messages_of, run_action
 from tests.support.app.action_tasks import refund
 from tests.support.app.buggy_tasks import wait_until_reset
 from tests.support.app.tasks import add
+from tests.support.jobs import make_job
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("in_english")]
 

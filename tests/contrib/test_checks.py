@@ -21,7 +21,8 @@ from django_pgqueue.contrib.celery.conf import ignored_broker_setting
 from django_pgqueue.monitoring.doctor import examine, examine_sources
 from tests.support.app.tasks import nothing
 from tests.support.documents import ROOT
-from tests.support.helpers import backend, enqueue, run_sql
+from tests.support.helpers import backend, run_sql
+from tests.support.jobs import enqueue
 from tests.support.roles import worker_role as worker_role
 
 from .helpers import TASKS, job_of, recording

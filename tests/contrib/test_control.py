@@ -16,7 +16,8 @@ from django_pgqueue.contrib.celery import control, revocation
 from django_pgqueue.core.states import WAITING
 from django_pgqueue.models import Job, Worker
 from django_pgqueue.testing import run_jobs
-from tests.support.helpers import claim_one, enqueue, run_sql, second_connection
+from tests.support.helpers import claim_one, run_sql, second_connection
+from tests.support.jobs import enqueue
 from tests.support.tenants import tenant_backend
 
 from .helpers import TASKS, job_of, marks, recording, run_all

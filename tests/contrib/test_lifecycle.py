@@ -15,7 +15,7 @@ from django.db.models.functions import Now
 from django_pgqueue.contrib.celery import conf, early_imports, jobs, lifecycle
 from django_pgqueue.exceptions import ClaimExpired, Interrupted, TaskTimeout, WorkerCrashed
 from django_pgqueue.models import Job
-from tests.support.admin_pages import make_attempt
+from tests.support.jobs import make_attempt
 
 from .helpers import job_of, recording
 from .project import tasks

@@ -6,7 +6,8 @@ from django.core.management import call_command
 from django_pgqueue.models import Job, TaskPause, querysets
 from django_pgqueue.testing import advance_time, run_jobs
 from tests.support.app.tasks import add
-from tests.support.helpers import claim_one, enqueue
+from tests.support.helpers import claim_one
+from tests.support.jobs import enqueue
 
 from .project import tasks
 

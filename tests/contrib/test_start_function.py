@@ -5,7 +5,8 @@ import pytest
 from django_pgqueue.db import running
 from django_pgqueue.db.fence import FENCE_OF_ONE
 from django_pgqueue.models import Job
-from tests.support.helpers import claim_one, enqueue, row, run_sql
+from tests.support.helpers import claim_one, row, run_sql
+from tests.support.jobs import enqueue
 from tests.support.proxy import Proxy
 
 from .helpers import marks

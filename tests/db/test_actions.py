@@ -40,7 +40,6 @@ from tests.support.helpers import (
     claim_of,
     claim_one,
     database_alias,
-    enqueue,
     pausing,
     pid_of,
     row,
@@ -49,8 +48,9 @@ from tests.support.helpers import (
     sql,
     wait_for_waiter,
 )
-from tests.support.limits import ORDER, RATE, TWO, add_start, member
-from tests.support.rows import HOUR, ago, from_now, insert, locked, unchanged, unlocked_ids, update, while_committing
+from tests.support.jobs import enqueue, insert, member
+from tests.support.limits import ORDER, RATE, TWO, add_start
+from tests.support.rows import HOUR, ago, from_now, locked, unchanged, unlocked_ids, update, while_committing
 
 ERROR = ErrorRecord.plain(ValueError, "no")
 OUTCOME_KINDS = {

@@ -10,8 +10,8 @@ from django_pgqueue.exceptions import JobBusy
 from django_pgqueue.models import Job
 from django_pgqueue.overrides import list_overrides
 from django_pgqueue.problems import find_problems
-from tests.support.admin_pages import make_job
 from tests.support.helpers import run_sql
+from tests.support.jobs import make_job
 from tests.support.tenants import tenant_backend
 
 pytestmark = pytest.mark.django_db(transaction=True)

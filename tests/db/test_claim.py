@@ -19,8 +19,6 @@ from tests.support.helpers import (
     claim_jobs,
     claim_of,
     claim_one,
-    enqueue,
-    enqueue_jobs,
     make_due,
     pausing,
     row,
@@ -29,7 +27,8 @@ from tests.support.helpers import (
     sql,
     worker_session,
 )
-from tests.support.rows import HOUR, add_attempts, ago, from_now, insert, locked, unchanged
+from tests.support.jobs import add_attempts, enqueue, enqueue_jobs, insert
+from tests.support.rows import HOUR, ago, from_now, locked, unchanged
 
 two_connections = pytest.mark.django_db(transaction=True)
 numbered_from_one = pytest.mark.django_db(transaction=True, reset_sequences=True)

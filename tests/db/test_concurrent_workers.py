@@ -19,10 +19,7 @@ from tests.support.helpers import (
     actor,
     claim_of,
     claim_one,
-    enqueue,
-    enqueue_jobs,
     expire_lease,
-    new_job,
     pid_of,
     row,
     run_sql,
@@ -30,6 +27,7 @@ from tests.support.helpers import (
     wait_until,
     worker_session,
 )
+from tests.support.jobs import enqueue, enqueue_jobs, new_job
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

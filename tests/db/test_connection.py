@@ -23,8 +23,6 @@ from tests.support.helpers import (
     PATIENCE_SECONDS,
     InThread,
     database_alias,
-    enqueue,
-    enqueue_jobs,
     row,
     run_sql,
     sql,
@@ -34,6 +32,7 @@ from tests.support.helpers import (
     worker_config,
     worker_session,
 )
+from tests.support.jobs import enqueue, enqueue_jobs
 from tests.support.workers import barrier
 
 pytestmark = pytest.mark.django_db(transaction=True)

@@ -50,10 +50,8 @@ from tests.support.helpers import (
     InThread,
     actor,
     claim_jobs,
-    enqueue_jobs,
     expire_lease,
     job_trigger,
-    new_job,
     pid_of,
     row,
     run_sql,
@@ -62,6 +60,7 @@ from tests.support.helpers import (
     wait_for_waiter,
     worker_session,
 )
+from tests.support.jobs import enqueue_jobs, new_job
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

@@ -20,7 +20,6 @@ from tests.support.helpers import (
     backend,
     claim_one,
     database_alias,
-    enqueue,
     pid_of,
     row,
     run_sql,
@@ -28,8 +27,9 @@ from tests.support.helpers import (
     sql,
     wait_for_waiter,
 )
+from tests.support.jobs import enqueue, insert
 from tests.support.limits import ERROR, admit, finish_job, make_checks_due
-from tests.support.rows import HOUR, ago, insert, locked, unchanged, update, without_triggers
+from tests.support.rows import HOUR, ago, locked, unchanged, update, without_triggers
 from tests.support.workers import barrier, wait_for_mark
 
 pytestmark = pytest.mark.django_db(transaction=True)

@@ -28,8 +28,9 @@ from django_pgqueue.testing import run_jobs
 from tests.support.app import option_tasks as tasks
 from tests.support.app.models import Mark
 from tests.support.helpers import InThread, actor, backend, claim_one, expire_lease, row, run_sql, sql
-from tests.support.limits import ONE, member
-from tests.support.rows import HOUR, ago, from_now, insert, unchanged, unlocked_ids, update, without_triggers
+from tests.support.jobs import insert, member
+from tests.support.limits import ONE
+from tests.support.rows import HOUR, ago, from_now, unchanged, unlocked_ids, update, without_triggers
 
 pytestmark = pytest.mark.django_db
 

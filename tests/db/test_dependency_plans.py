@@ -65,7 +65,7 @@ def statements():
     }
 
 
-def make_jobs(fan, size):
+def fill_tables(fan, size):
     """Return the IDs of old jobs that have a dependent each, of old jobs that have none, and of those dependents."""
     # After this, the rollback also undoes what ANALYZE stores about the tables' sizes.
     run_sql("TRUNCATE django_pgqueue_job, django_pgqueue_jobdependency CASCADE")
@@ -125,7 +125,7 @@ def measure(fan, size):
     with transaction.atomic():
         pages = {
             (name, kind, planner): pages_read(call, planner)
-            for kind, ids in zip(("needed", "unrelated", "dependents"), make_jobs(fan, size), strict=True)
+            for kind, ids in zip(("needed", "unrelated", "dependents"), fill_tables(fan, size), strict=True)
             for name, call in calls_for(ids).items()
             for planner in PLANNERS
             if (name, planner) not in NEVER_RUN

@@ -5,7 +5,7 @@ from django.db import connection
 
 from django_pgqueue.db import done_jobs
 from tests.support.helpers import run_sql
-from tests.support.rows import insert
+from tests.support.jobs import insert
 
 pytestmark = pytest.mark.django_db
 

@@ -28,10 +28,8 @@ from tests.support.helpers import (
     backend,
     claim_jobs,
     database_alias,
-    enqueue,
     fall_asleep,
     make_due,
-    new_job,
     pid_of,
     row,
     run_sql,
@@ -39,8 +37,9 @@ from tests.support.helpers import (
     sql,
     wait_for_waiter,
 )
-from tests.support.limits import ONE, admit, enqueue_in
-from tests.support.rows import ago, from_now, insert, locked, unchanged, update
+from tests.support.jobs import enqueue, enqueue_in, insert, new_job
+from tests.support.limits import ONE, admit
+from tests.support.rows import ago, from_now, locked, unchanged, update
 
 HOUR = timedelta(hours=1)
 

@@ -39,8 +39,6 @@ from tests.support.helpers import (
     claim_jobs,
     claim_of,
     claim_one,
-    enqueue,
-    enqueue_jobs,
     expire_lease,
     job_trigger,
     make_due,
@@ -54,8 +52,9 @@ from tests.support.helpers import (
     wait_until,
     worker_session,
 )
+from tests.support.jobs import add_attempts, enqueue, enqueue_jobs, insert
 from tests.support.limits import ONE
-from tests.support.rows import HOUR, add_attempts, ago, from_now, insert, unchanged, unlocked_ids
+from tests.support.rows import HOUR, ago, from_now, unchanged, unlocked_ids
 
 two_connections = pytest.mark.django_db(transaction=True)
 

@@ -10,8 +10,9 @@ from django_pgqueue.models import Job
 from django_pgqueue.testing import advance_time, run_jobs
 from tests.support.app.action_tasks import crawl, step, transfer, unique
 from tests.support.helpers import claim_one, make_due, row, wait_until
+from tests.support.jobs import add_attempts, insert
 from tests.support.limits import ERROR, finish_job
-from tests.support.rows import HOUR, add_attempts, ago, from_now, insert
+from tests.support.rows import HOUR, ago, from_now
 
 pytestmark = pytest.mark.django_db
 

@@ -9,7 +9,8 @@ from django_pgqueue.db.base import PLANNER_SETTINGS_SQL
 from django_pgqueue.models import DeferredCall, Job, Schedule
 from tests.support.app.action_tasks import unique
 from tests.support.helpers import run_sql
-from tests.support.rows import ago, insert, update
+from tests.support.jobs import insert
+from tests.support.rows import ago, update
 
 pytestmark = [pytest.mark.django_db, pytest.mark.system]
 

@@ -13,10 +13,10 @@ from django_pgqueue.db import pruning
 from django_pgqueue.models import Job, pauses, querysets
 from django_pgqueue.models.finding import hints, lists, reader, table
 from django_pgqueue.models.statuses import index_scans
-from tests.commands.conftest import pgqueue  # noqa: F401
-from tests.support.admin_pages import LIST, make_attempt, make_job, messages_of, run_action, shown_ids, text_of
+from tests.support.admin_pages import LIST, messages_of, run_action, shown_ids, text_of
 from tests.support.app.tasks import add, nothing
 from tests.support.helpers import run_sql
+from tests.support.jobs import make_attempt, make_job
 from tests.support.rows import from_now
 
 pytestmark = [pytest.mark.system, pytest.mark.django_db, pytest.mark.usefixtures("in_english")]
@@ -145,7 +145,7 @@ LISTS = {
 }
 
 
-def test_commands_read_no_other_done_jobs(pgqueue):  # noqa: F811
+def test_commands_read_no_other_done_jobs(pgqueue):
     for words, expected in COMMANDS.items():
         with reading_at_most(FEW, words):
             assert expected in pgqueue(*words.split()), words
@@ -154,7 +154,7 @@ def test_commands_read_no_other_done_jobs(pgqueue):  # noqa: F811
             assert len(pgqueue("list", *words.split()).splitlines()) == count, words
 
 
-def test_pausing_an_undeclared_queue_reads_no_done_jobs(pgqueue, settings):  # noqa: F811
+def test_pausing_an_undeclared_queue_reads_no_done_jobs(pgqueue, settings):
     settings.TASKS = {"default": {**settings.TASKS["default"], "QUEUES": []}}
     for name, is_task in (("undeclared", False), ("emial", False), ("nothing", True)):
         with reading_at_most(FEW, name):
@@ -207,7 +207,7 @@ def test_statements_by_id_do_not_read_the_index_of_done_jobs():
 
 
 @pytest.mark.parametrize("kept_ids", [500, 100_000])
-def test_a_large_backlog_is_read_only_a_few_times(pgqueue, monkeypatch, kept_ids):  # noqa: F811
+def test_a_large_backlog_is_read_only_a_few_times(pgqueue, monkeypatch, kept_ids):
     monkeypatch.setattr(reader, "MAX_KEPT_IDS", kept_ids)
     monkeypatch.setattr(querysets, "BATCH_ROWS", 100)
     fill(4_000, "pending")
@@ -241,7 +241,7 @@ def test_an_action_uses_an_index_that_the_project_has_added():
 
 
 @pytest.mark.parametrize("name", ["shop_queue", "pgqueue_job_queue"])
-def test_actions_and_lists_use_a_projects_index_of_done_jobs(pgqueue, name):  # noqa: F811
+def test_actions_and_lists_use_a_projects_index_of_done_jobs(pgqueue, name):
     job = make_job("done", queue_name="email", finished_at=from_now(-60))
     fill(1_000, "done")
     run_sql(f"CREATE INDEX {name} ON django_pgqueue_job (queue_name, id) WHERE status = 'done'")
@@ -254,7 +254,7 @@ def test_actions_and_lists_use_a_projects_index_of_done_jobs(pgqueue, name):  # 
         assert pgqueue("list", "--status", "done", "--queue", "email").split()[0] == str(job.pk)
 
 
-def test_a_projects_index_of_tasks_does_not_slow_the_list_of_a_task(pgqueue):  # noqa: F811
+def test_a_projects_index_of_tasks_does_not_slow_the_list_of_a_task(pgqueue):
     run_sql("CREATE INDEX ON django_pgqueue_job (task_path)")
     run_sql("ANALYZE django_pgqueue_job (task_path, status)")
 
@@ -262,14 +262,14 @@ def test_a_projects_index_of_tasks_does_not_slow_the_list_of_a_task(pgqueue):  #
         assert len(pgqueue("list", "--task", MONDAY).splitlines()) == 20
 
 
-def test_a_task_whose_jobs_are_spread_out_is_searched_without_the_others(pgqueue):  # noqa: F811
+def test_a_task_whose_jobs_are_spread_out_is_searched_without_the_others(pgqueue):
     run_sql("UPDATE django_pgqueue_job SET task_path = 'shop.spread' WHERE mod(id, 50) = 0 AND status = 'done'")
 
     with reading_at_most(FEW):
         assert pgqueue("list", "--task", "shop.spread", "--queue", "email", "--json").strip() == "[]"
 
 
-def test_a_frequent_task_with_a_rare_filter_is_listed_in_few_statements(pgqueue, monkeypatch):  # noqa: F811
+def test_a_frequent_task_with_a_rare_filter_is_listed_in_few_statements(pgqueue, monkeypatch):
     monkeypatch.setattr(table, "SLICE_ROWS", 5_000)
     frequent = Job.objects.filter(task_path=FREQUENT, status="done").order_by("-pk").values_list("pk", flat=True)
     ids = [frequent[index] for index in (0, 20, 5_020, 5_021, 30_000)]
@@ -282,7 +282,7 @@ def test_a_frequent_task_with_a_rare_filter_is_listed_in_few_statements(pgqueue,
 
 
 @pytest.mark.parametrize(("status", "action"), [("pending", "hold"), ("failed", "discard")])
-def test_many_other_jobs_in_a_status_slow_neither_its_list_nor_a_search(pgqueue, monkeypatch, status, action):  # noqa: F811
+def test_many_other_jobs_in_a_status_slow_neither_its_list_nor_a_search(pgqueue, monkeypatch, status, action):
     monkeypatch.setattr(reader, "MAX_KEPT_IDS", 500)
     fill(4_000, status)
 

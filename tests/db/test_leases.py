@@ -19,8 +19,6 @@ from tests.support.helpers import (
     claim_jobs,
     claim_of,
     claim_one,
-    enqueue,
-    enqueue_jobs,
     expire_lease,
     make_due,
     pausing,
@@ -33,7 +31,8 @@ from tests.support.helpers import (
     wait_until,
     worker_session,
 )
-from tests.support.rows import HOUR, ago, insert
+from tests.support.jobs import enqueue, enqueue_jobs, insert
+from tests.support.rows import HOUR, ago
 
 two_connections = pytest.mark.django_db(transaction=True)
 

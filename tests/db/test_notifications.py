@@ -16,8 +16,6 @@ from tests.support.helpers import (
     PATIENCE_SECONDS,
     claim_jobs,
     claim_one,
-    enqueue,
-    enqueue_jobs,
     expire_lease,
     fall_asleep,
     make_due,
@@ -25,7 +23,8 @@ from tests.support.helpers import (
     second_connection,
     sql,
 )
-from tests.support.rows import HOUR, ago, from_now, insert
+from tests.support.jobs import enqueue, enqueue_jobs, insert
+from tests.support.rows import HOUR, ago, from_now
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

@@ -10,7 +10,8 @@ from django_pgqueue.models import Job, Pause
 from django_pgqueue.monitoring import health
 from django_pgqueue.worker.ipc.protocol import RefreshPauses
 from tests.support.app.models import Mark
-from tests.support.helpers import enqueue, enqueue_jobs, new_job, run_sql, wait_until
+from tests.support.helpers import run_sql, wait_until
+from tests.support.jobs import enqueue, enqueue_jobs, new_job
 from tests.support.rows import ago, unchanged
 from tests.support.workers import PipeControlledJob
 
@@ -153,15 +154,6 @@ def test_a_pause_until_infinity_has_no_end():
 
 
 # ---- the management command and monitoring
-
-
-@pytest.fixture
-def pgqueue(capsys):
-    def call(*arguments):
-        call_command("pgqueue", *arguments)
-        return capsys.readouterr().out
-
-    return call
 
 
 def test_a_queue_is_paused_and_resumed_from_a_shell(pgqueue):

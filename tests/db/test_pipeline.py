@@ -6,7 +6,8 @@ import pytest
 from django_pgqueue.db.base import change, defer, execute, fetch
 from django_pgqueue.db.client import connection as connection_module
 from django_pgqueue.db.client import pipeline
-from tests.support.helpers import InThread, enqueue, job_trigger, row, run_sql, sql, wait_until, worker_session
+from tests.support.helpers import InThread, job_trigger, row, run_sql, sql, wait_until, worker_session
+from tests.support.jobs import enqueue
 from tests.support.proxy import Proxy
 from tests.support.workers import barrier
 

@@ -16,15 +16,13 @@ from tests.support.helpers import (
     claim_jobs,
     claim_of,
     claim_one,
-    enqueue,
-    enqueue_jobs,
     pausing,
     row,
     run_sql,
     second_connection,
     sql,
 )
-from tests.support.rows import insert
+from tests.support.jobs import enqueue, enqueue_jobs, insert
 
 two_connections = pytest.mark.django_db(transaction=True)
 

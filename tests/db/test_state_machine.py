@@ -38,7 +38,8 @@ from django_pgqueue.db.client.connection import Session
 from django_pgqueue.db.controls import actions
 from django_pgqueue.models import Job
 from django_pgqueue.models.querysets import Changed, editor_for
-from tests.support.helpers import database_alias, new_job, run_sql, sql
+from tests.support.helpers import database_alias, run_sql, sql
+from tests.support.jobs import new_job
 from tests.support.queue_model import (
     FINISHED,
     LIVE,

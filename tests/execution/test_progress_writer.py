@@ -10,7 +10,8 @@ import pytest
 from django_pgqueue.core.job_result import Progress
 from django_pgqueue.execution import progress
 from django_pgqueue.execution.progress import ProgressWriter
-from tests.support.helpers import claim_one, enqueue, row, wait_until
+from tests.support.helpers import claim_one, row, wait_until
+from tests.support.jobs import enqueue
 from tests.support.rows import locked
 from tests.support.workers import take_over
 

@@ -12,7 +12,8 @@ from django_pgqueue.testing import run_jobs
 from tests.support.app import tasks
 from tests.support.app.worker_tasks import end_process_at_once, fail, leave_mark
 from tests.support.errors import hostile_error
-from tests.support.helpers import enqueue, row
+from tests.support.helpers import row
+from tests.support.jobs import enqueue
 from tests.support.workers import wait_for_mark
 
 BROKEN = {

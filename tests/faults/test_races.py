@@ -22,8 +22,6 @@ from tests.support.helpers import (
     claim_jobs,
     claim_of,
     claim_one,
-    enqueue,
-    enqueue_jobs,
     job_trigger,
     pid_of,
     row,
@@ -34,6 +32,7 @@ from tests.support.helpers import (
     wait_until,
     worker_session,
 )
+from tests.support.jobs import enqueue, enqueue_jobs
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

@@ -9,7 +9,8 @@ from django.db import connection
 from django_pgqueue.db.client.credentials import LATE_CREDENTIALS_HINT
 from django_pgqueue.models import Job
 from tests.support.app.worker_tasks import async_leave_mark, leave_mark, lose_the_network
-from tests.support.helpers import new_job, row, run_sql
+from tests.support.helpers import row, run_sql
+from tests.support.jobs import new_job
 from tests.support.token_backend.base import SECRET
 from tests.support.workers import OFTEN, FreshWorker, PipeControlledJob, wait_for_status
 

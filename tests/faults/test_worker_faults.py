@@ -35,7 +35,6 @@ from tests.support.helpers import (
     claim_of,
     claim_one,
     database_alias,
-    enqueue,
     row,
     run_sql,
     second_connection,
@@ -44,6 +43,7 @@ from tests.support.helpers import (
     worker_session,
 )
 from tests.support.helpers import worker_config as config
+from tests.support.jobs import enqueue
 from tests.support.workers import OFTEN, barrier
 
 pytestmark = pytest.mark.django_db(transaction=True)

@@ -22,7 +22,8 @@ from django_pgqueue.models import Job
 from django_pgqueue.testing import run_jobs
 from tests.support.app import model_tasks as tasks
 from tests.support.documents import ROOT
-from tests.support.helpers import claim_one, enqueue, new_job, run_sql, sql
+from tests.support.helpers import claim_one, run_sql, sql
+from tests.support.jobs import enqueue, new_job
 from tests.support.limits import ERROR, admit, finish_job
 from tests.support.monitoring import findings
 from tests.support.old_workers import (

@@ -8,7 +8,7 @@ from django.db import connection
 
 from django_pgqueue.models import Job
 from tests.support.documents import ROOT
-from tests.support.helpers import enqueue
+from tests.support.jobs import enqueue
 from tests.support.projects import Project, server_environment
 
 pytestmark = [pytest.mark.system, pytest.mark.django_db(transaction=True)]

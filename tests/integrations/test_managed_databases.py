@@ -26,7 +26,6 @@ from tests.support.app.worker_tasks import fail, fail_once, leave_mark
 from tests.support.helpers import (
     backend,
     database_alias,
-    new_job,
     pid_of,
     run_sql,
     second_connection,
@@ -34,6 +33,7 @@ from tests.support.helpers import (
     wait_until,
     worker_config,
 )
+from tests.support.jobs import new_job
 from tests.support.pooler import pgbouncer
 from tests.support.roles import worker_role as worker_role
 

@@ -20,7 +20,8 @@ from django_pgqueue.worker.maintenance import left_sessions
 from django_pgqueue.worker.maintenance.session import MaintenanceSession
 from tests.support.app.models import Mark
 from tests.support.app.worker_tasks import leave_mark, lock_and_fork
-from tests.support.helpers import claim_one, configured_alias, enqueue, run_sql, wait_until, worker_config
+from tests.support.helpers import claim_one, configured_alias, run_sql, wait_until, worker_config
+from tests.support.jobs import enqueue
 from tests.support.probes import free_port
 from tests.support.servers import ask, follow, servers
 from tests.support.workers import barrier, wait_for_mark, wait_for_status

@@ -10,7 +10,8 @@ from django.db import connection
 
 from django_pgqueue.models import Job
 from tests.support.documents import DOCS, ROOT, blocks
-from tests.support.helpers import new_job, wait_until
+from tests.support.helpers import wait_until
+from tests.support.jobs import new_job
 from tests.support.packages import programs_with
 from tests.support.pooler import pooler_of_test_server
 from tests.support.projects import Project, server_environment

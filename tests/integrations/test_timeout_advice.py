@@ -11,7 +11,8 @@ from django.core.cache.backends.filebased import FileBasedCache
 from django_pgqueue.models import Job
 from tests.support.app.models import Mark
 from tests.support.documents import DOCS, ROOT, blocks
-from tests.support.helpers import make_due, new_job, wait_until
+from tests.support.helpers import make_due, wait_until
+from tests.support.jobs import new_job
 from tests.support.packages import programs_with
 from tests.support.workers import wait_for_mark, wait_for_status
 

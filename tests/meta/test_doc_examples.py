@@ -40,7 +40,7 @@ from tests.support.helpers import (
     sql,
     wait_for_waiter,
 )
-from tests.support.rows import insert
+from tests.support.jobs import insert
 from tests.support.schedules import SchedulingWorker, make_tick
 
 pytestmark = pytest.mark.django_db(transaction=True)

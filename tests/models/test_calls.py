@@ -16,9 +16,9 @@ from django_pgqueue.core.errors import truncate
 from django_pgqueue.core.secret_copies import CopyFinder
 from django_pgqueue.models import Job
 from django_pgqueue.models.calls import Call, call_of, with_json_text
-from tests.support.admin_pages import make_job
 from tests.support.app import admin_tasks
 from tests.support.helpers import backend, run_sql
+from tests.support.jobs import make_job
 
 
 def call(name, *args, **kwargs):

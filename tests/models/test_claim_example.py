@@ -7,7 +7,8 @@ import textwrap
 import pytest
 
 from django_pgqueue.models import Job, Pause, Succeeded
-from tests.support.helpers import enqueue, row
+from tests.support.helpers import row
+from tests.support.jobs import enqueue
 
 pytestmark = pytest.mark.django_db
 

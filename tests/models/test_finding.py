@@ -13,8 +13,8 @@ from django_pgqueue.models import Job, JobAttempt, querysets
 from django_pgqueue.models.finding import analysis, hints, lists, reader, strategies, table
 from django_pgqueue.models.finding.table import has_id
 from django_pgqueue.models.search import with_last_error
-from tests.support.admin_pages import NOON, make_job, make_jobs, new_attempt, unsaved_job
 from tests.support.helpers import run_sql
+from tests.support.jobs import NOON, make_job, make_jobs, new_attempt, unsaved_job
 
 pytestmark = pytest.mark.django_db
 

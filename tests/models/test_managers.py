@@ -12,7 +12,8 @@ from django_pgqueue.models.querysets import Changed
 from django_pgqueue.testing import run_jobs
 from tests.support.app.tasks import add, nothing
 from tests.support.app.worker_tasks import fail
-from tests.support.helpers import backend, enqueue
+from tests.support.helpers import backend
+from tests.support.jobs import enqueue
 
 pytestmark = pytest.mark.django_db(databases=["default", "other"])
 

@@ -22,17 +22,9 @@ from django_pgqueue.models.querysets import Changed
 from django_pgqueue.testing import run_jobs
 from tests.support.app import action_tasks as tasks
 from tests.support.app import option_tasks
-from tests.support.helpers import (
-    PATIENCE_SECONDS,
-    backend,
-    claim_one,
-    enqueue,
-    make_due,
-    run_sql,
-    second_connection,
-    sql,
-)
-from tests.support.limits import DAILY, ERROR, ONE, ORDER, admit, enqueue_in, finish_job, run_next
+from tests.support.helpers import PATIENCE_SECONDS, backend, claim_one, make_due, run_sql, second_connection, sql
+from tests.support.jobs import enqueue, enqueue_in
+from tests.support.limits import DAILY, ERROR, ONE, ORDER, admit, finish_job, run_next
 
 pytestmark = pytest.mark.django_db
 

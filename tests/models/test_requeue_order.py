@@ -9,9 +9,9 @@ from django.db import connection, transaction
 from django.test.utils import CaptureQueriesContext
 
 from django_pgqueue.models import Job, querysets
-from tests.support.admin_pages import make_job, unsaved_job
 from tests.support.app import tasks
 from tests.support.helpers import run_sql
+from tests.support.jobs import make_job, unsaved_job
 
 pytestmark = pytest.mark.django_db
 

@@ -6,8 +6,8 @@ from django_pgqueue.models import Job, search
 from django_pgqueue.models.finding import table
 from django_pgqueue.models.finding.lists import EVERYWHERE
 from django_pgqueue.models.search import Search
-from tests.support.admin_pages import make_job, unsaved_job
 from tests.support.helpers import run_sql
+from tests.support.jobs import make_job, unsaved_job
 
 TASKS = "tests.support.app.admin_tasks"
 JOBS = {

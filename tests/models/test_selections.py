@@ -12,7 +12,8 @@ from django_pgqueue.models.finding import actions, table
 from tests.support.admin_pages import run_action
 from tests.support.app.action_tasks import crawl, latest, variadic
 from tests.support.helpers import backend, claim_jobs
-from tests.support.rows import HOUR, ago, insert
+from tests.support.jobs import insert
+from tests.support.rows import HOUR, ago
 
 pytestmark = pytest.mark.django_db
 

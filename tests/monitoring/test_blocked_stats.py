@@ -9,7 +9,8 @@ from django_pgqueue.monitoring.prometheus import StatsCollector
 from django_pgqueue.problems import find_problems
 from tests.support.admin_pages import OVERVIEW, rows_of, text_of
 from tests.support.helpers import claim_one, expire_lease, run_sql
-from tests.support.limits import ORDER, RATE, TWO, admit, distinct, enqueue_in
+from tests.support.jobs import enqueue_in
+from tests.support.limits import ORDER, RATE, TWO, admit, distinct
 from tests.support.monitoring import register_fake_worker
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("in_english")]

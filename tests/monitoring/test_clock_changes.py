@@ -12,7 +12,8 @@ from django.utils import timezone
 from django_pgqueue.db.workers import SILENT_AFTER_SECONDS
 from django_pgqueue.models import Job, LaneCall, Schedule, ScheduleProgress, Worker
 from tests.support.documents import DOCS, blocks
-from tests.support.helpers import claim_one, enqueue, row, run_sql
+from tests.support.helpers import claim_one, row, run_sql
+from tests.support.jobs import enqueue
 from tests.support.limits import DAILY, ORDER, run_next
 from tests.support.maintenance import stepped_maintenance
 from tests.support.monitoring import findings, problems, register_fake_worker, run_checks

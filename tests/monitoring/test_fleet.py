@@ -11,8 +11,8 @@ from django_pgqueue.db.monitoring import waiting_jobs
 from django_pgqueue.models import Job, Worker
 from django_pgqueue.monitoring import doctor
 from django_pgqueue.problems import find_problems
-from tests.support.admin_pages import make_job, make_jobs
 from tests.support.helpers import backend
+from tests.support.jobs import make_job, make_jobs
 from tests.support.monitoring import problems, register_fake_worker, register_old_worker, run_checks
 
 pytestmark = pytest.mark.django_db(transaction=True)

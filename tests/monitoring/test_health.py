@@ -20,7 +20,6 @@ from tests.support.helpers import (
     backend,
     claim_of,
     claim_one,
-    enqueue,
     make_due,
     row,
     run_sql,
@@ -28,6 +27,7 @@ from tests.support.helpers import (
     sql,
     wait_until,
 )
+from tests.support.jobs import enqueue
 from tests.support.monitoring import make_due_since, register_fake_worker, run_checks
 from tests.support.schedules import make_schedule
 from tests.support.workers import OFTEN

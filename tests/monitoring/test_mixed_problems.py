@@ -6,10 +6,10 @@ from django.db import connection
 from django_pgqueue.db.controls import paused_queues, paused_tasks
 from django_pgqueue.db.monitoring import waiting_jobs
 from django_pgqueue.models import ScheduleProgress, TaskPause, Worker
-from tests.support.admin_pages import make_attempt, make_job
 from tests.support.helpers import backend
+from tests.support.jobs import insert, make_attempt, make_job
 from tests.support.monitoring import problems, register_fake_worker, register_old_worker, run_checks
-from tests.support.rows import HOUR, ago, insert
+from tests.support.rows import HOUR, ago
 from tests.support.schedules import make_schedule
 
 pytestmark = pytest.mark.django_db(transaction=True)

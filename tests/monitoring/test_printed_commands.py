@@ -20,9 +20,9 @@ from django_pgqueue.monitoring import doctor
 from django_pgqueue.overrides import override_limit
 from django_pgqueue.problems import blocked_jobs, clock, jobs, tasks, workers
 from django_pgqueue.problems.scope import Scope
-from tests.support.admin_pages import make_attempt, make_job
 from tests.support.app.tasks import add
 from tests.support.documents import ROOT
+from tests.support.jobs import make_attempt, make_job
 from tests.support.monitoring import problems, register_fake_worker
 from tests.support.rows import HOUR, ago, from_now
 from tests.support.schedules import make_schedule

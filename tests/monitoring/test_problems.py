@@ -21,14 +21,12 @@ from django_pgqueue.problems import facts, locked_tables
 from django_pgqueue.problems.blocked_jobs import stalled_groups
 from django_pgqueue.problems.problem import describe_backlog
 from django_pgqueue.testing import run_jobs
-from tests.support.admin_pages import NOON, make_attempt, make_job, text_of
+from tests.support.admin_pages import text_of
 from tests.support.app.worker_tasks import mark_and_wait_for
 from tests.support.helpers import (
     backend,
     claim_jobs,
     claim_one,
-    enqueue,
-    enqueue_jobs,
     expire_lease,
     pid_of,
     run_sql,
@@ -36,6 +34,7 @@ from tests.support.helpers import (
     sql,
     wait_until,
 )
+from tests.support.jobs import NOON, enqueue, enqueue_jobs, make_attempt, make_job
 from tests.support.monitoring import make_due_since, problems, register_fake_worker, run_checks
 
 pytestmark = pytest.mark.django_db(transaction=True)

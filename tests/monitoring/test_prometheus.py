@@ -26,7 +26,8 @@ from django_pgqueue.models import Job
 from django_pgqueue.monitoring import prometheus as exporter
 from tests.support.app.tasks import refuse_order
 from tests.support.documents import ROOT
-from tests.support.helpers import backend, claim_one, enqueue_jobs, run_sql, wait_until
+from tests.support.helpers import backend, claim_one, run_sql, wait_until
+from tests.support.jobs import enqueue_jobs
 from tests.support.monitoring import append, fail
 from tests.support.schedules import make_schedule
 

@@ -1,71 +1,16 @@
-"""Helpers for admin tests: create jobs in any status, lock their rows, run actions, and parse pages."""
+"""Helpers for admin tests: lock the rows of jobs, run actions, and parse pages."""
 
 import re
 from contextlib import contextmanager
-from datetime import UTC, datetime, timedelta
 from html import unescape
 
 from django.contrib.admin.models import LogEntry
 from django.db import OperationalError, connection
 
-from django_pgqueue.models import Job, JobAttempt
-
-from .app import admin_tasks
 from .helpers import second_connection
 
 OVERVIEW = "/admin/django_pgqueue/"
 LIST = "/admin/django_pgqueue/job/"
-NOON = datetime(2026, 3, 1, 12, 0, 30, tzinfo=UTC)
-
-
-def unsaved_job(status="pending", **columns):
-    if status == "running":
-        columns = {"claimed_by": "host-a", "claimed_at": NOON, "lease_until": NOON, "attempts": 1} | columns
-    if status in ("done", "failed", "cancelled"):
-        columns = {"finished_at": NOON} | columns
-    defaults = {"backend": "default", "queue_name": "default", "task_path": "tests.support.app.tasks.add"}
-    return Job(status=status, **defaults | columns)
-
-
-def make_job(status="pending", using="default", **columns):
-    job = unsaved_job(status, **columns)
-    job.save(using=using)
-    return job
-
-
-def make_jobs(count, status="pending"):
-    return [job.pk for job in Job.objects.bulk_create([unsaved_job(status) for _ in range(count)])]
-
-
-def make_failed_dependencies():
-    """Return a job that waits for five others, of which three are done and two have failed, and their IDs."""
-    parts = admin_tasks.import_orders.enqueue_many([[7, part] for part in range(5)])
-    job = admin_tasks.notify_merchant.using(depends_on=parts).enqueue(7)
-    for status, ids in (("done", parts[:3]), ("failed", parts[3:])):
-        Job.objects.filter(pk__in=ids).update(status=status, finished_at=NOON)
-    return Job.objects.get(pk=job.id), parts
-
-
-def make_attempt(job, claim_version=1, **columns):
-    attempt = new_attempt(job, claim_version, **columns)
-    attempt.save()
-    return attempt
-
-
-def new_attempt(job, claim_version=1, **columns):
-    defaults = {
-        "attempt": 1,
-        "outcome": "error",
-        "counted": True,
-        "error_class": "builtins.OSError",
-        "fingerprint": "f",
-        "message": "unplugged",
-        "traceback": "Traceback: …",
-        "worker": "host-a",
-        "started_at": NOON,
-        "ended_at": NOON + timedelta(seconds=1.5),
-    }
-    return JobAttempt(job=job, claim_version=claim_version, **defaults | columns)
 
 
 @contextmanager

@@ -10,7 +10,7 @@ from django.utils import timezone
 from django_pgqueue.core.counters import TaskCounters
 from django_pgqueue.models import Figures, Job, Worker
 
-from .admin_pages import make_attempt, unsaved_job
+from .jobs import make_attempt, unsaved_job
 
 # Task: queue, attempts per minute, typical seconds, and failure rate.
 TASKS = {

@@ -10,7 +10,8 @@ from django_pgqueue.db.enqueue import insert_job
 from django_pgqueue.db.notifications import HANDOVER_CHANNEL
 from django_pgqueue.worker.supervisor.dispatcher import Dispatcher
 
-from .helpers import new_job, second_connection, sql, wait_until, worker_config
+from .helpers import second_connection, sql, wait_until, worker_config
+from .jobs import new_job
 from .stand_ins import FakeChild, FakeChildren
 
 NEVER, NOW = 0.0, time.monotonic

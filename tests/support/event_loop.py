@@ -6,7 +6,7 @@ from .app import tasks
 from .helpers import claim_one
 
 
-def make_job(slots, action, task=tasks.act_async):
+def job_in_flight(slots, action, task=tasks.act_async):
     name = f"act {id(action)}"
     tasks.ACTS[name] = action
     task.enqueue(name)
@@ -16,6 +16,6 @@ def make_job(slots, action, task=tasks.act_async):
 
 def submit(slots, *actions, task=tasks.act_async):
     """Submit one job for each of *actions*, all at once."""
-    jobs = [make_job(slots, action, task) for action in actions]
+    jobs = [job_in_flight(slots, action, task) for action in actions]
     slots.submit(jobs)
     return jobs

@@ -1,5 +1,5 @@
 """
-Small helpers for setting up test situations.
+Small helpers for setting up test situations. Those that make jobs are in `jobs`.
 
 `run_sql` uses the test's own connection, and `sql` the one that you pass. These open another:
 
@@ -27,7 +27,6 @@ from django_pgqueue.core.outcomes import Claim, ClaimedJob
 from django_pgqueue.core.queues import Queues
 from django_pgqueue.db.base import PLANNER_SETTINGS_SQL, execute
 from django_pgqueue.db.client.connection import Session
-from django_pgqueue.db.enqueue import NewJob
 from django_pgqueue.db.notifications import ANY_KEY, TABLE
 from django_pgqueue.execution.attempt import Executor
 from django_pgqueue.models import Job
@@ -50,26 +49,6 @@ connection_created.connect(_set_lock_timeout)
 def name_of(value: Any) -> str:
     """Return a test ID for *value* that is the same in every process that collects tests."""
     return re.sub(r" at 0x[0-9a-f]+", "", ascii(value))[:30]
-
-
-def new_job(**changes: Any) -> NewJob:
-    """Return what an enqueue inserts."""
-    values = {
-        "backend": "default",
-        "queue_name": "default",
-        "task_path": "tests.support.app.tasks.add",
-        "args": "[1, 2]",
-        "kwargs": "{}",
-        "priority": 0,
-        "max_attempts": 5,
-        "run_after": None,
-    }
-    return NewJob(**{**values, **changes})
-
-
-def enqueue(**changes: Any) -> int:
-    """Insert a pending job and return its id."""
-    return Job.objects.enqueue(new_job(**changes)).id
 
 
 def claim_one(owner: str = "worker", **options: Any) -> ClaimedJob:
@@ -214,11 +193,6 @@ def wait_for_lock_wait(connection: Any, process_id: int) -> None:
 
 
 # ---- Concurrent connections and locks
-
-
-def enqueue_jobs(count: int, **changes: Any) -> list[int]:
-    """Insert *count* pending jobs and return their ids."""
-    return Job.objects.enqueue_many(new_job(**changes), [("[1, 2]", "{}")] * count)
 
 
 def claim_jobs(count: int, owner: str = "worker", **options: Any) -> list[Claim]:
@@ -429,14 +403,3 @@ def receiving(signal, receiver):
         yield
     finally:
         signal.disconnect(receiver)
-
-
-INSERT_JOB_SQL = """
-INSERT INTO django_pgqueue_job (
-    backend, queue_name, task_path, args, kwargs, status, priority,
-    available_at, created_at, attempts, max_attempts, claim_version
-)
-VALUES ('default', 'default', 'tests.support.app.tasks.add', '[]', '{}', 'pending', 0,
-        clock_timestamp(), clock_timestamp(), 0, 5, 0)
-RETURNING id
-"""

@@ -8,7 +8,7 @@ from django.utils import timezone
 from django_pgqueue.db.controls import paused_queues, paused_tasks
 from django_pgqueue.models import Job, TaskPause
 
-from .admin_pages import make_attempt, make_job, unsaved_job
+from .jobs import make_attempt, make_job, unsaved_job
 from .monitoring import make_worker
 
 POD = "shop-worker-default-6d5f7c8b9a-q7wzn"

@@ -4,16 +4,12 @@ from datetime import timedelta
 
 from django.db import connection, transaction
 
-from django_pgqueue.core.keys import Group, Keys
+from django_pgqueue.core.keys import Group
 from django_pgqueue.core.outcomes import ErrorRecord, Succeeded
 from django_pgqueue.db.limits import admission
 from django_pgqueue.models import Job, LaneCall
-from tests.support.helpers import (
-    claim_one,
-    new_job,
-    run_sql,
-)
-from tests.support.rows import ago, insert, without_triggers
+from tests.support.helpers import claim_one, run_sql
+from tests.support.rows import ago
 
 ORDER = Group("order:customer:7")
 ONE = Group("limit:one", limit=1)
@@ -21,12 +17,6 @@ TWO = Group("limit:account:7", limit=2)
 RATE = Group("limit:webhooks", limit=100, rate=3, seconds=60.0)
 DAILY = Group("limit:daily", limit=100, rate=1, seconds=86_400.0)
 ERROR = ErrorRecord.plain(ValueError, "no")
-
-
-def enqueue_in(groups, **changes):
-    return Job.objects.enqueue_many(
-        new_job(**changes), [("[1, 2]", "{}")] * len(groups), [Keys(group=each) for each in groups]
-    )
 
 
 def distinct(count):
@@ -55,12 +45,6 @@ def run_next():
 def make_checks_due():
     """Make all future admission checks due now."""
     LaneCall.objects.update(due_at=run_sql("SELECT clock_timestamp()")[0][0])
-
-
-def member(group, status="blocked", **columns):
-    """Insert a job of *group* in an exact state, without requesting a check, and return its id."""
-    with without_triggers():
-        return insert(status, **Keys(group=group).columns | columns)
 
 
 def add_start(group, seconds_ago=0, **columns):

@@ -14,8 +14,8 @@ from django_pgqueue.db.base import CHANNEL
 from django_pgqueue.worker.ipc.protocol import MORE_JOBS
 from django_pgqueue.worker.supervisor.children import Children
 
-from .helpers import enqueue_jobs, fall_asleep
-from .limits import enqueue_in
+from .helpers import fall_asleep
+from .jobs import enqueue_in, enqueue_jobs
 from .stand_ins import FakeChild
 
 STEP_SECONDS = 0.015

@@ -9,7 +9,8 @@ from django_pgqueue.models import Figures, Worker
 from django_pgqueue.monitoring import doctor, health
 from django_pgqueue.problems import find_problems
 
-from .helpers import actor, enqueue_jobs, run_sql
+from .helpers import actor, run_sql
+from .jobs import enqueue_jobs
 
 
 def make_worker(name="web-1", using=None, **columns):

@@ -18,8 +18,8 @@ from django.utils.functional import lazystr
 
 from django_pgqueue.core.states import Status
 from django_pgqueue.models import Job, JobAttempt
-from tests.support.admin_pages import new_attempt, unsaved_job
 from tests.support.helpers import run_sql
+from tests.support.jobs import new_attempt, unsaved_job
 
 HOUR = timedelta(hours=1)
 JOBS = 150

@@ -1,4 +1,4 @@
-"""Put rows into an exact state, to test what a statement does with them and which ones it leaves alone."""
+"""Change, lock and watch rows, to test what a statement does with them and which ones it leaves alone."""
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -9,9 +9,9 @@ from django.db import connection, transaction
 from django.db.models import Model
 from django.utils import timezone
 
-from django_pgqueue.models import Job, JobAttempt
+from django_pgqueue.models import Job
 
-from .helpers import InThread, new_job, run_sql, second_connection, sql, wait_until
+from .helpers import InThread, run_sql, second_connection, sql, wait_until
 
 HOUR = 3_600
 
@@ -24,27 +24,8 @@ def from_now(seconds: float) -> datetime:
     return timezone.now() + timedelta(seconds=seconds)
 
 
-def insert(status: str = "pending", **columns: Any) -> int:
-    """Insert a job that has had *status* for an hour, and return its id."""
-    then = ago(HOUR)
-    values = {"backend": "default", "queue_name": "default", "task_path": new_job().task_path, "args": [], "kwargs": {}}
-    values |= {"max_attempts": 5, "created_at": then, "available_at": then}
-    if status == "running":
-        values |= {"claimed_by": "worker", "claimed_at": then, "started_at": then, "lease_until": from_now(HOUR)}
-        values |= {"attempts": 1, "claim_version": 1}
-    elif status in ("done", "failed", "cancelled"):
-        values["finished_at"] = then
-    return Job.objects.create(status=status, **values | columns).pk
-
-
 def update(job_id: int, **columns: Any) -> None:
     assert Job.objects.filter(pk=job_id).update(**columns) == 1
-
-
-def add_attempts(job_id: int, count: int, **columns: Any) -> None:
-    """Record *count* failed attempts of a job, with claim versions from 1."""
-    values = {"job_id": job_id, "counted": True, "outcome": "error", "started_at": ago(0), "ended_at": ago(0)} | columns
-    JobAttempt.objects.bulk_create(JobAttempt(claim_version=n, attempt=n, **values) for n in range(1, count + 1))
 
 
 @contextmanager

@@ -7,8 +7,8 @@ from django.utils import timezone
 
 from django_pgqueue.models import Job, JobAttempt
 
-from .admin_pages import new_attempt, unsaved_job
 from .app import admin_tasks
+from .jobs import new_attempt, unsaved_job
 
 TASKS = {
     f"shop.tasks.{name}": getattr(admin_tasks, name)

@@ -22,7 +22,8 @@ from tests.settings import database_url
 from .app.models import Mark
 from .app.worker_tasks import write_after_reading
 from .forks import ForkedProcess
-from .helpers import PATIENCE_SECONDS, expire_lease, new_job, row, run_sql, second_connection, wait_until
+from .helpers import PATIENCE_SECONDS, expire_lease, row, run_sql, second_connection, wait_until
+from .jobs import new_job
 from .process_groups import signal_group
 
 ROOT = Path(__file__).resolve().parent.parent.parent

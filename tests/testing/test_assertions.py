@@ -22,7 +22,8 @@ from django_pgqueue.testing import (
 )
 from tests.support.app import tasks
 from tests.support.app.models import Mark
-from tests.support.helpers import backend, enqueue, run_sql
+from tests.support.helpers import backend, run_sql
+from tests.support.jobs import enqueue
 
 pytestmark = pytest.mark.django_db
 TASKS = "tests.support.app.tasks"

@@ -19,7 +19,8 @@ from django_pgqueue.models import Job
 from django_pgqueue.testing import arun_jobs, run_jobs
 from tests.support.app import tasks
 from tests.support.app.models import Mark
-from tests.support.helpers import backend, enqueue, row, run_sql
+from tests.support.helpers import backend, row, run_sql
+from tests.support.jobs import enqueue
 
 SUCCESSFUL, FAILED, READY = TaskResultStatus.SUCCESSFUL, TaskResultStatus.FAILED, TaskResultStatus.READY
 

@@ -17,7 +17,8 @@ from django_pgqueue.registry import UnknownTask
 from django_pgqueue.testing import advance_time, arun_jobs, run_jobs
 from tests.support.app import reporting_tasks, tasks
 from tests.support.app.models import Mark
-from tests.support.helpers import enqueue, row, run_sql
+from tests.support.helpers import row, run_sql
+from tests.support.jobs import enqueue
 
 variable = ContextVar("variable", default="unset")
 IN_BOTH_MODES = pytest.mark.parametrize(

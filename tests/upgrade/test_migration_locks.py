@@ -15,7 +15,6 @@ from tests.support.helpers import (
     InThread,
     claim_one,
     database_alias,
-    enqueue,
     expire_lease,
     pid_of,
     run_sql,
@@ -24,6 +23,7 @@ from tests.support.helpers import (
     wait_for_waiter,
     wait_until,
 )
+from tests.support.jobs import enqueue
 from tests.support.pooler import pgbouncer
 
 pytestmark = pytest.mark.django_db(transaction=True)

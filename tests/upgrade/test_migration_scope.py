@@ -19,7 +19,8 @@ from django_pgqueue.models import Job, Worker
 from django_pgqueue.models.tables import queue_models
 from django_pgqueue.monitoring import doctor
 from tests.support.catalog import catalog, definitions, exclusive_lock_timeouts
-from tests.support.helpers import InThread, new_job, run_sql, sql
+from tests.support.helpers import InThread, run_sql, sql
+from tests.support.jobs import new_job
 from tests.support.old_workers import APP
 from tests.support.old_workers import empty_schema as empty_schema
 from tests.support.releases import RELEASES

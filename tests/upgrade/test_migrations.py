@@ -31,16 +31,8 @@ from django_pgqueue.models import (
     Worker,
 )
 from tests.support.catalog import exclusive_lock_timeouts
-from tests.support.helpers import (
-    InThread,
-    claim_one,
-    enqueue,
-    new_job,
-    run_sql,
-    second_connection,
-    sql,
-    wait_until,
-)
+from tests.support.helpers import InThread, claim_one, run_sql, second_connection, sql, wait_until
+from tests.support.jobs import enqueue, new_job
 from tests.support.old_workers import APP, FORMAT_2, OldWorker
 from tests.support.old_workers import empty_schema as empty_schema
 

@@ -12,9 +12,10 @@ from django_pgqueue.core.counters import MinuteCounters, TaskCounters
 from django_pgqueue.db.monitoring import statistics
 from django_pgqueue.models import Figures, Job, JobAttempt, Worker
 from django_pgqueue.monitoring import doctor
-from tests.support.admin_pages import make_job, text_of
+from tests.support.admin_pages import text_of
 from tests.support.app.cancel_tasks import raises
 from tests.support.helpers import row, run_sql, wait_until
+from tests.support.jobs import make_job
 from tests.support.releases import RELEASES
 
 from .conftest import Site, release_case

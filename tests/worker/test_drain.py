@@ -11,7 +11,8 @@ from django_pgqueue.worker.maintenance.loop import MaintenanceThread
 from tests.support import dispatchers
 from tests.support.app.models import Mark
 from tests.support.app.worker_tasks import leave_mark, mark_and_wait_for
-from tests.support.helpers import enqueue, enqueue_jobs, row, wait_until, worker_config
+from tests.support.helpers import row, wait_until, worker_config
+from tests.support.jobs import enqueue, enqueue_jobs
 from tests.support.workers import barrier, sleeping_supervisors, wait_for_mark, wait_for_status
 
 pytestmark = pytest.mark.django_db(transaction=True)

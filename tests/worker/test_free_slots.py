@@ -14,7 +14,8 @@ from django_pgqueue.worker.ipc.protocol import IDLE, MORE_JOBS
 from django_pgqueue.worker.supervisor.children import Children
 from tests.support.app.tasks import add
 from tests.support.app.worker_tasks import async_mark_and_sleep, leave_mark, mark_and_wait_for
-from tests.support.helpers import PATIENCE_SECONDS, enqueue, enqueue_jobs, row, wait_until
+from tests.support.helpers import PATIENCE_SECONDS, row, wait_until
+from tests.support.jobs import enqueue, enqueue_jobs
 from tests.support.stand_ins import FakeChild
 from tests.support.workers import barrier, listener, wait_for_mark, wait_for_status
 

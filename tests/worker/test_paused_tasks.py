@@ -16,7 +16,8 @@ from django_pgqueue.worker.ipc.protocol import RefreshPauses
 from tests.support.app.models import Mark
 from tests.support.app.paused_tasks import credit, debit, harmful, harmful_async, rationed
 from tests.support.app.worker_tasks import leave_mark, mark_and_wait_for
-from tests.support.helpers import enqueue, enqueue_jobs, run_sql, wait_until
+from tests.support.helpers import run_sql, wait_until
+from tests.support.jobs import enqueue, enqueue_jobs
 from tests.support.roles import worker_role as worker_role
 from tests.support.workers import barrier, wait_for_mark
 

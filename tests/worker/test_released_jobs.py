@@ -10,8 +10,9 @@ from django_pgqueue.models import Job
 from django_pgqueue.worker.child.limit_updater import LimitUpdater
 from django_pgqueue.worker.claiming import cursors, scanner
 from django_pgqueue.worker.ipc.protocol import RefreshPauses
-from tests.support.helpers import actor, enqueue, enqueue_jobs, run_sql
-from tests.support.limits import distinct, enqueue_in
+from tests.support.helpers import actor, run_sql
+from tests.support.jobs import enqueue, enqueue_in, enqueue_jobs
+from tests.support.limits import distinct
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

@@ -27,16 +27,8 @@ from tests.support.app.worker_tasks import (
     say,
     wait_until_cancelled,
 )
-from tests.support.helpers import (
-    claim_of,
-    claim_one,
-    enqueue,
-    expire_lease,
-    make_due,
-    row,
-    second_connection,
-    wait_until,
-)
+from tests.support.helpers import claim_of, claim_one, expire_lease, make_due, row, second_connection, wait_until
+from tests.support.jobs import enqueue
 from tests.support.proxy import Proxy
 from tests.support.workers import RECOVERING, ConfiguredWorker, barrier, is_alive, wait_for_mark, wait_for_status
 

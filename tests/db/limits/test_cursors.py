@@ -8,17 +8,9 @@ from django_pgqueue.db import running
 from django_pgqueue.db.limits import admission
 from django_pgqueue.models import Job, LaneCall, LaneFloor
 from tests.support.app.cancel_tasks import ordered
-from tests.support.helpers import (
-    InThread,
-    actor,
-    claim_one,
-    enqueue,
-    pid_of,
-    run_sql,
-    second_connection,
-    wait_for_waiter,
-)
-from tests.support.limits import ONE, ORDER, TWO, admit, member
+from tests.support.helpers import InThread, actor, claim_one, pid_of, run_sql, second_connection, wait_for_waiter
+from tests.support.jobs import enqueue, member
+from tests.support.limits import ONE, ORDER, TWO, admit
 from tests.support.rows import ago, unchanged, update
 
 pytestmark = pytest.mark.django_db(transaction=True)

@@ -7,7 +7,8 @@ from django_pgqueue.db.base import PLANNER_SETTINGS_SQL
 from django_pgqueue.db.limits import blocked_jobs
 from django_pgqueue.overrides import override_limit
 from tests.support.helpers import run_sql
-from tests.support.limits import RATE, add_start, enqueue_in, member
+from tests.support.jobs import enqueue_in, member
+from tests.support.limits import RATE, add_start
 from tests.support.plans import EXPLAIN, Plan
 from tests.support.rows import HOUR, ago, from_now
 

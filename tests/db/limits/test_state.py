@@ -9,7 +9,8 @@ from django_pgqueue.core.keys import Group
 from django_pgqueue.core.limits import GroupState
 from django_pgqueue.db.limits import state
 from django_pgqueue.models import LaneCall, LaneFloor, LaneOffer
-from tests.support.limits import ORDER, RATE, TWO, add_start, enqueue_in, member
+from tests.support.jobs import enqueue_in, member
+from tests.support.limits import ORDER, RATE, TWO, add_start
 from tests.support.rows import HOUR, ago, from_now
 
 pytestmark = pytest.mark.django_db

@@ -11,7 +11,8 @@ from django_pgqueue.db.finalize import _statements_for
 from django_pgqueue.worker.child.completion import MAX_SINGLE_STATEMENT_OUTCOMES, OutcomeBuffer
 from django_pgqueue.worker.child.in_flight import InFlightJobs
 from tests.support.app import tasks
-from tests.support.helpers import claim_one, enqueue, job_trigger, row, wait_until
+from tests.support.helpers import claim_one, job_trigger, row, wait_until
+from tests.support.jobs import enqueue
 
 ERROR = ErrorRecord.plain(ValueError, "no")
 

@@ -7,7 +7,8 @@ import pytest
 from django_pgqueue.core.outcomes import Claim
 from django_pgqueue.worker.child.lifecycle import SUPERVISOR_REPLY_SECONDS
 from django_pgqueue.worker.ipc.protocol import SUSPECT
-from tests.support.helpers import InThread, enqueue, enqueue_jobs, row, run_sql, wait_until
+from tests.support.helpers import InThread, row, run_sql, wait_until
+from tests.support.jobs import enqueue, enqueue_jobs
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

@@ -16,7 +16,8 @@ from django_pgqueue.compat import FRAMEWORK_LOGGER
 from django_pgqueue.management.commands import runworker
 from django_pgqueue.models import Declaration, Job
 from django_pgqueue.worker.child.startup.advice import log_advice
-from tests.support.helpers import enqueue, row, run_sql, wait_until, worker_config
+from tests.support.helpers import row, run_sql, wait_until, worker_config
+from tests.support.jobs import enqueue
 from tests.support.projects import Project, server_environment
 from tests.support.workers import FreshWorker, wait_for_status
 

@@ -8,7 +8,8 @@ import pytest
 from django_pgqueue.core.outcomes import DatabaseFault, Released
 from django_pgqueue.db.client.reconnect import FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS
 from django_pgqueue.worker.child.login import LoginCheck
-from tests.support.helpers import claim_one, enqueue
+from tests.support.helpers import claim_one
+from tests.support.jobs import enqueue
 
 
 def test_the_pause_between_refused_logins_doubles_and_starts_over_after_a_success(db, clock):

@@ -13,7 +13,8 @@ from django_pgqueue.worker import threads
 from django_pgqueue.worker.claiming.prefetch import MAX_BUFFERED
 from django_pgqueue.worker.config import max_claims
 from django_pgqueue.worker.ipc.protocol import MORE, MORE_JOBS, SCAN, WAKE
-from tests.support.helpers import actor, claim_one, enqueue, enqueue_jobs, job_trigger, row, run_sql, sql
+from tests.support.helpers import actor, claim_one, job_trigger, row, run_sql, sql
+from tests.support.jobs import enqueue, enqueue_jobs
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

@@ -19,7 +19,8 @@ import pytest
 import django_pgqueue
 from django_pgqueue.execution import tracing
 from django_pgqueue.worker.claiming import prefetch, scanner
-from tests.support.helpers import enqueue, enqueue_jobs, wait_until
+from tests.support.helpers import wait_until
+from tests.support.jobs import enqueue, enqueue_jobs
 from tests.support.proxy import Proxy
 
 pytestmark = pytest.mark.django_db(transaction=True)

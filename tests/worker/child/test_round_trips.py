@@ -9,7 +9,8 @@ from django_pgqueue.core.outcomes import ErrorRecord, Retried, Succeeded
 from django_pgqueue.db.client import connection as connection_module
 from django_pgqueue.execution.atomic import atomically
 from django_pgqueue.worker.claiming import scanner
-from tests.support.helpers import claim_one, enqueue, enqueue_jobs, row, run_sql
+from tests.support.helpers import claim_one, row, run_sql
+from tests.support.jobs import enqueue, enqueue_jobs
 from tests.support.limits import ORDER
 
 pytestmark = pytest.mark.django_db(transaction=True)

@@ -13,8 +13,8 @@ from django_pgqueue.models import Job
 from django_pgqueue.worker import threads
 from django_pgqueue.worker.child.task_signals import OutcomeReporter
 from django_pgqueue.worker.threads import SerialThread
-from tests.support.admin_pages import make_job
 from tests.support.helpers import PATIENCE_SECONDS, receiving, wait_until
+from tests.support.jobs import make_job
 
 
 def always():

@@ -14,8 +14,9 @@ from django_pgqueue.models import LaneCall, LaneFloor, LaneOffer
 from django_pgqueue.worker.claiming import admission_checks
 from django_pgqueue.worker.claiming.admission_checks import AdmissionChecker
 from django_pgqueue.worker.claiming.cursors import DatabaseClock
-from tests.support.helpers import enqueue, enqueue_jobs, row, worker_session
-from tests.support.limits import ORDER, enqueue_in
+from tests.support.helpers import row, worker_session
+from tests.support.jobs import enqueue, enqueue_in, enqueue_jobs
+from tests.support.limits import ORDER
 from tests.support.rows import from_now
 
 pytestmark = pytest.mark.django_db(transaction=True)

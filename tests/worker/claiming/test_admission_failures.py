@@ -9,8 +9,9 @@ import pytest
 from django_pgqueue.models import Job, Worker
 from django_pgqueue.worker.claiming.admission_failures import AdmissionFailures
 from tests.support.app import tasks
-from tests.support.helpers import enqueue, enqueue_jobs, row, run_sql, second_connection, sql, wait_until
-from tests.support.limits import ORDER, enqueue_in
+from tests.support.helpers import row, run_sql, second_connection, sql, wait_until
+from tests.support.jobs import enqueue, enqueue_in, enqueue_jobs
+from tests.support.limits import ORDER
 from tests.support.maintenance import stepped_maintenance
 from tests.support.monitoring import findings, run_checks
 from tests.support.pooler import pgbouncer

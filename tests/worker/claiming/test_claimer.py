@@ -12,8 +12,9 @@ from django_pgqueue.worker.claiming import cursors, scanner
 from django_pgqueue.worker.claiming.claimer import ExpressShare
 from django_pgqueue.worker.claiming.scanner import Scanner
 from tests.support.drivers import ClaimerDriver
-from tests.support.helpers import INSERT_JOB_SQL, actor, enqueue, enqueue_jobs, sql, worker_session
-from tests.support.rows import ago, insert
+from tests.support.helpers import actor, sql, worker_session
+from tests.support.jobs import INSERT_JOB_SQL, enqueue, enqueue_jobs, insert
+from tests.support.rows import ago
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

@@ -8,7 +8,8 @@ from django.db import connection
 from django_pgqueue.db.controls import paused_queues
 from django_pgqueue.worker.claiming.claimer import Claimer
 from django_pgqueue.worker.claiming.owner_names import OwnerNames
-from tests.support.helpers import enqueue_jobs, row, run_sql, worker_config, worker_session
+from tests.support.helpers import row, run_sql, worker_config, worker_session
+from tests.support.jobs import enqueue_jobs
 
 LEASE_SECONDS = 60.0
 

@@ -12,8 +12,9 @@ from django_pgqueue.db import scan
 from django_pgqueue.worker.claiming import cursors, scanner
 from django_pgqueue.worker.claiming.scanner import Lookback, Scanner, ScanThrottle
 from tests.support.drivers import ClaimerDriver
-from tests.support.helpers import actor, enqueue, enqueue_jobs, run_sql, sql, worker_session
-from tests.support.rows import HOUR, ago, insert
+from tests.support.helpers import actor, run_sql, sql, worker_session
+from tests.support.jobs import enqueue, enqueue_jobs, insert
+from tests.support.rows import HOUR, ago
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

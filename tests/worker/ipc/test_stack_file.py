@@ -6,7 +6,8 @@ from django.core.management import call_command
 from django_pgqueue import NoStack
 from django_pgqueue.models import Job, Worker
 from tests.support.app import long_tasks, worker_tasks
-from tests.support.helpers import enqueue, wait_until
+from tests.support.helpers import wait_until
+from tests.support.jobs import enqueue
 from tests.support.workers import barrier, listener, wait_for_mark
 
 pytestmark = pytest.mark.django_db(transaction=True)

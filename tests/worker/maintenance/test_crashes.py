@@ -23,7 +23,6 @@ from django_pgqueue.worker.quarantine import Quarantine
 from tests.support.app.crash_tasks import outlast, run_out_of_memory
 from tests.support.helpers import (
     claim_jobs,
-    enqueue_jobs,
     expire_lease,
     row,
     run_sql,
@@ -32,6 +31,7 @@ from tests.support.helpers import (
     wait_until,
     worker_config,
 )
+from tests.support.jobs import enqueue_jobs
 from tests.support.liveness import SHORTEN_TURNS_SQL
 from tests.support.monitoring import findings
 from tests.support.workers import RECOVERING, expire_leases

@@ -28,7 +28,6 @@ from tests.support.helpers import (
     claim_one,
     configured_alias,
     database_alias,
-    enqueue,
     expire_lease,
     row,
     run_sql,
@@ -36,6 +35,7 @@ from tests.support.helpers import (
     wait_until,
     worker_config,
 )
+from tests.support.jobs import enqueue
 from tests.support.pooler import pooler_of_test_server
 from tests.support.probes import free_port
 from tests.support.proxy import Proxy

@@ -11,7 +11,8 @@ from django.utils import timezone
 from django_pgqueue.models import Job
 from django_pgqueue.worker.maintenance.loop import MaintenanceThread
 from django_pgqueue.worker.maintenance.scheduler import Scheduler
-from tests.support.helpers import enqueue, row, run_sql, wait_until, worker_config
+from tests.support.helpers import row, run_sql, wait_until, worker_config
+from tests.support.jobs import enqueue
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

@@ -20,8 +20,6 @@ from tests.support.helpers import (
     claim_jobs,
     claim_of,
     claim_one,
-    enqueue,
-    enqueue_jobs,
     make_due,
     pausing,
     run_sql,
@@ -30,6 +28,7 @@ from tests.support.helpers import (
     worker_config,
     worker_session,
 )
+from tests.support.jobs import enqueue, enqueue_jobs
 
 two_connections = pytest.mark.django_db(transaction=True)
 

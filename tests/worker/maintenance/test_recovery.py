@@ -27,8 +27,6 @@ from tests.support.app.tasks import nothing
 from tests.support.app.worker_tasks import segfault
 from tests.support.helpers import (
     claim_one,
-    enqueue,
-    enqueue_jobs,
     expire_lease,
     make_due,
     row,
@@ -38,6 +36,7 @@ from tests.support.helpers import (
     wait_until,
     worker_config,
 )
+from tests.support.jobs import enqueue, enqueue_jobs
 from tests.support.maintenance import stepped_maintenance
 from tests.support.stand_ins import FakeChild
 

@@ -20,7 +20,7 @@ from django_pgqueue.execution.current import current
 from django_pgqueue.worker.slots import resources
 from tests.support.app import tasks
 from tests.support.app.models import Mark
-from tests.support.event_loop import make_job, submit
+from tests.support.event_loop import job_in_flight, submit
 from tests.support.helpers import (
     PATIENCE_SECONDS,
     InThread,
@@ -73,7 +73,7 @@ def test_async_and_sync_jobs_together_never_exceed_the_slots(make_slots):
     for number in range(30):
         is_sync = number % 5 == 0
         make, task = (sync, tasks.act) if is_sync else (asynchronous, tasks.act_async)
-        mixed.append(make_job(slots, make(number), task))
+        mixed.append(job_in_flight(slots, make(number), task))
     slots.submit(mixed)
 
     assert [type(outcome) for outcome in outcomes_of(mixed)] == [Succeeded] * 30
@@ -410,11 +410,11 @@ def test_consecutive_jobs_each_get_their_own_outcome_and_cleanup(make_slots, mon
     async def query_lazily():
         return lazy(lambda: f"{Mark.objects.count()} marks", str)()
 
-    others = [make_job(slots, action) for action in (fail, query, query_lazily, return_job_id, return_job_id)]
+    others = [job_in_flight(slots, action) for action in (fail, query, query_lazily, return_job_id, return_job_id)]
     others[3].row = others[3].row._replace(args="7")
     others[4].lost_reason = ClaimLost
-    others.append(make_job(slots, lambda: "sync", tasks.act))
-    plain = [make_job(slots, return_job_id) for _ in range(12)]
+    others.append(job_in_flight(slots, lambda: "sync", tasks.act))
+    plain = [job_in_flight(slots, return_job_id) for _ in range(12)]
 
     outcomes_of(submit(slots, return_job_id))  # This one borrows a thread to import the task.
     cleaned.clear()

@@ -35,16 +35,14 @@ from tests.support.helpers import (
     actor,
     backend,
     claim_jobs,
-    enqueue,
-    enqueue_jobs,
     fall_asleep,
-    new_job,
     run_sql,
     second_connection,
     sql,
     wait_for_lock_wait,
     wait_until,
 )
+from tests.support.jobs import enqueue, enqueue_jobs, new_job
 from tests.support.proxy import Proxy
 from tests.support.stand_ins import FakeChild
 from tests.support.workers import barrier, sleeping_supervisors, wait_for_mark, wait_for_status

@@ -23,13 +23,13 @@ from tests.support.dispatchers import in_flight
 from tests.support.helpers import (
     PATIENCE_SECONDS,
     database_alias,
-    enqueue,
     run_sql,
     second_connection,
     sql,
     wait_until,
     worker_config,
 )
+from tests.support.jobs import enqueue
 from tests.support.pooler import pgbouncer
 from tests.support.stand_ins import FakeChildren
 from tests.support.workers import listener

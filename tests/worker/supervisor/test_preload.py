@@ -23,7 +23,8 @@ from tests.support.app.worker_tasks import (
     leave_orphans,
     mark_and_wait_for,
 )
-from tests.support.helpers import new_job, row, wait_until, worker_config
+from tests.support.helpers import row, wait_until, worker_config
+from tests.support.jobs import new_job
 from tests.support.workers import FirstProcess, FreshWorker, barrier, is_alive, wait_for_mark, wait_for_status
 
 pytestmark = [
