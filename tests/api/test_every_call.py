@@ -6,15 +6,28 @@ The calls and their results are in `tests/support/calls/entries.py`.
 
 import inspect
 import json
+from dataclasses import replace
+from unittest import mock
 
+import psycopg
 import pytest
 from django.apps import apps
 from django.db import connection
+from django.db.backends.base.base import BaseDatabaseWrapper
 
 import django_pgqueue
-from django_pgqueue import JobResult, Quota, Task, overrides
+from django_pgqueue import JobResult, Quota, Task, overrides, schedules
+from tests.support.app.transaction_tasks import write_atomically
 from tests.support.calls.callers import CALLERS, find_faults
-from tests.support.calls.entries import CALLS, FAST_GROUPS, GROUPS, WITHOUT_A_DATABASE
+from tests.support.calls.entries import (
+    CALLS,
+    DRY_RUNS,
+    FAST_GROUPS,
+    GROUPS,
+    RECONNECT_BY_THEMSELVES,
+    WITHOUT_A_DATABASE,
+    Raises,
+)
 from tests.support.calls.rows import Rows
 from tests.support.commands import subcommand_parsers
 from tests.support.documents import ROOT
@@ -47,10 +60,33 @@ def is_ours(method):
 
 
 def test_every_public_call_has_an_entry():
-    listed = {call.name for call in CALLS} | WITHOUT_A_DATABASE
+    listed = {call.name for call in CALLS} | WITHOUT_A_DATABASE.keys()
 
     assert {*public_calls(), "Task.get_result", "Task.aget_result", "find_problems"} == listed
     assert len({*map(str, CALLS)}) == len(CALLS)
+    assert listed >= RECONNECT_BY_THEMSELVES
+
+
+def test_every_subcommand_with_a_dry_run_has_an_entry_for_it():
+    parsers = subcommand_parsers().items()
+    expected = {f"pgqueue {name}" for name, parser in parsers if "--dry-run" in parser.format_usage()}
+
+    assert {call.name for call in DRY_RUNS if call.name.startswith("pgqueue ")} == expected
+
+
+@pytest.mark.parametrize("name", WITHOUT_A_DATABASE)
+def test_the_calls_without_a_database_run_no_query(monkeypatch, name):
+    """A call might catch the error with which pytest-django refuses a query, so this records the attempt."""
+    attempts = mock.Mock(side_effect=AssertionError)
+    monkeypatch.setattr(BaseDatabaseWrapper, "ensure_connection", attempts)
+    monkeypatch.setattr(psycopg.Connection, "connect", attempts)
+    monkeypatch.setattr(psycopg, "connect", attempts)
+    monkeypatch.setattr(schedules, "declared", {})
+    monkeypatch.setattr(schedules, "declared_outside_tasks", set())
+
+    WITHOUT_A_DATABASE[name]()
+
+    assert not attempts.called
 
 
 def assert_none(faults):
@@ -77,16 +113,46 @@ def test_calls_work_in_a_separate_database(settings, caller, group):
     check(settings, caller, GROUPS[group], "other")
 
 
-def check_in_project(folder, settings, callers, *programs, **variables):
+# The rule of django-read-only 1.21, in its should_block(). Only the start of a statement counts.
+READS = ("EXPLAIN ", "PRAGMA ", "ROLLBACK TO SAVEPOINT ", "RELEASE SAVEPOINT ", "SAVEPOINT ", "SELECT ", "SET ")
+
+
+def refuse_writes(execute, statement, *arguments):
+    if not statement.lstrip(" \n(").startswith(READS) and statement not in ("BEGIN", "COMMIT", "ROLLBACK"):
+        raise PermissionError(f"This may be a write: {statement.strip():.40}")
+    return execute(statement, *arguments)
+
+
+def read_only(call):
+    def run(rows):
+        with connection.execute_wrapper(refuse_writes):
+            return call.run(rows)
+
+    # The dry run of prune() deletes and rolls back, so a guard is right to refuse it.
+    return replace(call, run=run, returns=Raises(PermissionError) if call.name.endswith("prune") else call.returns)
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("caller", system_except(["autocommit"], ["autocommit", "transaction"]))
+def test_dry_runs_work_behind_a_guard_against_writes(settings, caller):
+    check(settings, caller, [*map(read_only, DRY_RUNS)], "default")
+
+
+def project_with(folder, settings, *programs, **variables):
     (folder / "project_settings.py").write_text(f"from tests.settings import *\n{settings}")
     environment = {"DJANGO_SETTINGS_MODULE": "project_settings", "PYTHONPATH": str(ROOT), **variables}
-    output = Project(folder, environment, *programs).run("python", "-m", "tests.support.calls", *callers)
+    return Project(folder, environment, *programs)
+
+
+def check_in_project(folder, settings, callers, *programs, **variables):
+    project = project_with(folder, settings, *programs, **variables)
+    output = project.run("python", "-m", "tests.support.calls", *callers)
     assert_none(json.loads(output.splitlines()[-1]))
 
 
 def test_calls_find_nothing_or_name_what_they_need_on_sqlite(tmp_path):
     settings = 'TASKS["default"] = TASKS["immediate"]'
-    callers = [name for name, caller in CALLERS.items() if not caller.is_task]
+    callers = [name for name, caller in CALLERS.items() if not (caller.is_task or caller.loses_session)]
 
     check_in_project(tmp_path, settings, callers, DATABASE_URL="sqlite://:memory:", TEST_DATABASE=":memory:")
 
@@ -97,7 +163,10 @@ BEHIND_POOLER = 'DATABASES["default"]["DISABLE_SERVER_SIDE_CURSORS"] = True\n'
 
 @pytest.mark.pgbouncer
 @pytest.mark.django_db(transaction=True)
-@pytest.mark.parametrize(("mode", "caller"), [("session", "autocommit"), *(("transaction", each) for each in CALLERS)])
+@pytest.mark.parametrize(
+    ("mode", "caller"),
+    [("session", "autocommit"), *(("transaction", name) for name, each in CALLERS.items() if not each.loses_session)],
+)
 def test_calls_work_through_pgbouncer(tmp_path, mode, caller):
     settings = ON_POSTGRESQL + (BEHIND_POOLER if mode == "transaction" else "")
 
@@ -126,15 +195,13 @@ def tenant_schemas(transactional_db):
     run_sql("DROP SCHEMA blue, green CASCADE")
 
 
+NEW_TENANTS = "django-tenants==4.*"
+OLD_TENANTS = "django-tenants==3.13.0 django==5.2.* django-tasks"  # It doesn't set the path again after a rollback.
+
+
 @pytest.mark.package
 @pytest.mark.parametrize(
-    ("requirements", "limits_set_calls"),
-    [
-        ("django-tenants==4.*", False),
-        ("django-tenants==4.*", True),
-        # This version doesn't set the path again after a rollback.
-        ("django-tenants==3.13.0 django==5.2.* django-tasks", True),
-    ],
+    ("requirements", "limits_set_calls"), [(NEW_TENANTS, False), (NEW_TENANTS, True), (OLD_TENANTS, True)]
 )
 @pytest.mark.parametrize("caller", CALLERS)
 def test_calls_work_in_a_tenants_schema(tmp_path, tenant_schemas, requirements, limits_set_calls, caller):
@@ -143,3 +210,23 @@ def test_calls_work_in_a_tenants_schema(tmp_path, tenant_schemas, requirements, 
     database = {"DATABASE_URL": "postgres:///unused", "TEST_DATABASE": connection.settings_dict["NAME"]}
 
     check_in_project(tmp_path, settings, [caller], programs, **database, **server_environment())
+
+
+@pytest.mark.package
+@pytest.mark.pgbouncer
+@pytest.mark.parametrize("requirements", [NEW_TENANTS, OLD_TENANTS])
+def test_transactions_set_the_tenants_path_inside_them_behind_a_pooler(tmp_path, tenant_schemas, requirements):
+    module = "tests.support.calls.pooled_tenants"
+    settings = f"{ON_POSTGRESQL}{BEHIND_POOLER}{WITH_TENANTS}TENANT_LIMIT_SET_CALLS = True\n"
+    settings += f'TASKS["default"]["OPTIONS"]["MIDDLEWARE"] = ["{module}.TenantMiddleware"]'
+    programs = programs_with(*requirements.split(), "django-environ", "kombu")
+    write_atomically.enqueue_many([[]] * 3)
+
+    with pgbouncer("transaction", settings="server_round_robin = 1") as url:
+        database = {"DATABASE_URL": url, "TEST_DATABASE": connection.settings_dict["NAME"]}
+        project = project_with(tmp_path, settings, programs, **database)
+        project.run("python", "-m", "django", "runworker", "--burst", "--concurrency", "1")
+        project.run("python", "-m", "django", "shell", "-c", f"from {module} import consume; consume(3)")
+
+    assert run_sql("SELECT note FROM blue.app_mark") == []
+    assert run_sql("SELECT note FROM green.app_mark ORDER BY note") == [("consumed",)] * 3 + [("written",)] * 3

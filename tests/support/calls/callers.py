@@ -5,9 +5,11 @@ from collections import deque
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
+from select import select
 from typing import NamedTuple
 from unittest import mock
 
+import psycopg
 from django.db import connections, transaction
 from django.db.models.functions import Now
 
@@ -16,8 +18,10 @@ from django_pgqueue.testing import run_jobs
 from tests.support.app import tasks
 from tests.support.app.models import Mark
 
-from .entries import NEEDS_A_ROW
+from .entries import NEEDS_A_ROW, RECONNECT_BY_THEMSELVES
 from .rows import HOUR, Rows
+
+PATIENCE_SECONDS = 60
 
 # The settings include search_path and the isolation level.
 SESSION_SQL = """
@@ -33,6 +37,7 @@ class Caller(NamedTuple):
     is_in_transaction: bool
     commits: bool = False
     is_task: bool = False
+    loses_session: bool = False
 
 
 def _in_autocommit_mode(function, rows):
@@ -73,6 +78,7 @@ CALLERS = {
     "autocommit off": Caller(_with_autocommit_off, is_in_transaction=True),
     "task": Caller(partial(_in_task, tasks.act), is_in_transaction=False, is_task=True),
     "atomic task": Caller(partial(_in_task, tasks.act_atomically), is_in_transaction=True, is_task=True),
+    "lost session": Caller(_in_autocommit_mode, is_in_transaction=False, commits=True, loses_session=True),
 }
 
 
@@ -130,21 +136,47 @@ def _check(call, caller, rows, rows_before, just_before):
     state_before = _state(rows.alias)
 
     just_before()
-    try:
-        outcome = call.run(rows)
-    except (Exception, SystemExit) as error:
-        outcome = error
+    outcome = _after_lost_session(call, rows) if caller.loses_session else _outcome(call, rows)
 
     returns, changes = _expected(call, caller, rows)
     if returns != outcome:
         yield f"gave {_describe(outcome)} instead of {returns}"
     state = _state(rows.alias)
     for name in state | state_before:
-        if state.get(name) != state_before.get(name) and not (name == "connection" and call.reconnects):
+        may_differ = name == "connection" and (call.reconnects or caller.loses_session)
+        if state.get(name) != state_before.get(name) and not may_differ:
             yield f"changed {name} from {state_before.get(name)!r} to {state.get(name)!r}"
     if mark and not Mark.objects.using(rows.alias).filter(pk=mark.pk).exists():
         yield "lost the caller's earlier write"
     yield from _wrong_rows(changes, rows.changes(rows_before, rows.read()))
+
+
+def _outcome(call, rows):
+    try:
+        return call.run(rows)
+    except (Exception, SystemExit) as error:
+        return error
+
+
+def _after_lost_session(call, rows):
+    """End the session, as a restart of the server does. The call may fail once, and is then repeated."""
+    connection = connections[rows.alias]
+    with psycopg.connect(**connection.get_connection_params()) as other:
+        other.execute("SELECT pg_terminate_backend(%s)", [connection.connection.info.backend_pid])
+    select([connection.connection.fileno()], [], [], PATIENCE_SECONDS)  # The server says why it ends the session.
+
+    if call.returns != (outcome := _outcome(call, rows)):
+        if call.name not in RECONNECT_BY_THEMSELVES:
+            _close_if_unusable(connection)
+        outcome = _outcome(call, rows)
+    _close_if_unusable(connection)  # The call may not have used it.
+    return outcome
+
+
+def _close_if_unusable(connection):
+    """As ``close_old_connections()`` does after a request."""
+    if connection.connection is not None and not connection.is_usable():
+        connection.close()
 
 
 def _describe(outcome):

@@ -17,7 +17,18 @@ from django.core.management import CommandError, call_command, load_command_clas
 from django.db import NotSupportedError
 from django.utils import timezone
 
-from django_pgqueue import NoStack, Quota, aonce, apublish, consume_once, once, publish
+from django_pgqueue import (
+    NoStack,
+    Quota,
+    aonce,
+    apublish,
+    call_with_soft_timeout,
+    consume_once,
+    once,
+    publish,
+    schedule,
+    task,
+)
 from django_pgqueue.core.states import LIVE
 from django_pgqueue.db.controls import actions
 from django_pgqueue.db.job_columns import NewJob
@@ -497,6 +508,27 @@ def _functions():
     yield Call("find_problems", lambda rows: "dead_letters" in {problem.kind for problem in find_problems()}, True)
 
 
+def undecorated():
+    return 7
+
+
+def _dry_runs():
+    """Yield every kind of dry run. Each returns what the change would, and changes nothing."""
+    for method, action in ACTIONS.items():
+        for variant, selection in _selections(action.statuses[0]).items():
+            run = partial(_act, method, lambda rows, selection=selection: selection.queryset(rows).dry_run())
+            yield Call(f"JobQuerySet.{method}", run, _changes(method, selection.names)[1], variant=variant)
+        counts, words = _changes(method, JOBS)[1], f"{action.subcommand} --dry-run"
+        if method == "prune":
+            yield _subcommand(words, _column("deleted"), [counts])
+        else:
+            yield _subcommand(f"{words} --all", lambda output: output["changed"], counts[0])
+    yield _subcommand("requeue --all --limit 1 --spread 1m --dry-run", lambda output: output["changed"], 1)
+    yield _subcommand("effects {effect} --happened --dry-run", lambda output: len(output["recorded"]), 1)
+    live = sum(job.status in LIVE for job in JOBS.values())
+    yield _subcommand("prepare-staging --dry-run", _column("cancelled"), [live])
+
+
 def _sample(calls, *complete):
     """Return all *calls* of the names in *complete*, and one of each other name. Their variants take turns."""
     sample = []
@@ -521,9 +553,26 @@ GROUPS = {
 }
 CALLS = [call for calls in GROUPS.values() for call in calls]
 
+DRY_RUNS = [*_dry_runs()]
+
+# These begin with a transaction, whose exit closes a lost connection, so a loop that catches their errors recovers.
+# The others may begin with a plain query. As for any query in Django, their caller needs close_old_connections().
+RECONNECT_BY_THEMSELVES = {
+    *("consume_once", "find_problems", "list_overrides", "override_limit", "reset_limit", "Task.enqueue_many"),
+    *(f"JobManager.{name}" for name in ("claim", "settle", "release", "recover", "stats", "change_one")),
+    *(f"Job.{method}" for method in ACTIONS if method not in ("prune", "reschedule")),
+}
+
 # These run no query.
 WITHOUT_A_DATABASE = {
-    *("task", "schedule", "call_with_soft_timeout"),
-    *("Task.call", "Task.acall", "Task.using", "Task.get_backend"),
-    *("Job.check", "Job.title", "Worker.state"),
+    "task": lambda: task(max_attempts=2)(undecorated),
+    "schedule": lambda: schedule("@daily")(task(undecorated)),
+    "call_with_soft_timeout": lambda: call_with_soft_timeout(undecorated, "1h", TimeoutError),
+    "Task.call": lambda: add.call(1, 2),
+    "Task.acall": lambda: async_to_sync(add.acall)(1, 2),
+    "Task.using": lambda: remind.using(priority=1, run_after="1h", depends_on=[7]),
+    "Task.get_backend": add.get_backend,
+    "Job.check": Job.check,
+    "Job.title": lambda: Job.title(7, add.module_path),
+    "Worker.state": lambda: Worker(seen_at=timezone.now(), drained_at=timezone.now()).state(has_jobs=False),
 }
