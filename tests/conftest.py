@@ -1,3 +1,4 @@
+import fcntl
 import gc
 import math
 import os
@@ -25,6 +26,10 @@ VERSION_TESTS = (
 )
 MAX_PROCESSES = 8  # Each has its own PostgreSQL server, and all must fit into a laptop's memory.
 ONLY_ON_LINUX = pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
+SERVER_IN_USE = (
+    "Another test run is using this PostgreSQL server. Wait for it, or give this run its own server with "
+    "TEST_SERVER=.postgres-test/second."
+)
 LEFT_OUT = pytest.StashKey[int]()  # How many tests the default -m has left out of the files named on the command line.
 
 
@@ -104,6 +109,25 @@ def pytest_terminal_summary(terminalreporter, config) -> None:
 def pytest_collection_finish() -> None:
     """Exclude modules and collected tests from garbage collection; they live until the end of the run."""
     gc.freeze()
+
+
+@pytest.fixture(scope="session")
+def django_db_modify_db_settings(django_db_modify_db_settings, request):
+    """Stop before the databases are created if another run is using this server. Each would drop the other's."""
+    from django.conf import settings
+
+    if settings.SERVER_FOLDER is None:
+        yield
+        return
+    settings.SERVER_FOLDER.mkdir(parents=True, exist_ok=True)
+    with (settings.SERVER_FOLDER / "run.lock").open("w") as lock:
+        try:
+            fcntl.lockf(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)  # Unlike with flock(), a forked worker doesn't keep it.
+        except (BlockingIOError, PermissionError):
+            request.session.shouldstop = SERVER_IN_USE
+        if request.session.shouldstop == SERVER_IN_USE:
+            pytest.fail(SERVER_IN_USE, pytrace=False)
+        yield
 
 
 @pytest.fixture(scope="session")
