@@ -134,7 +134,7 @@ def atomic(using: str, *, savepoint: bool = True, durable: bool = False) -> tran
     connection = django.db.connections[using]
     if hasattr(connection, "search_path_set_schemas") and conf.tenant_path_is_set_once():
         _patch_tenants_rollback(type(connection))
-    return transaction.atomic(using, savepoint=savepoint, durable=durable)
+    return transaction.atomic(using, savepoint=savepoint, durable=durable)  # noqa: TID251 - the one caller
 
 
 def _patch_tenants_rollback(wrapper_class: Any) -> None:

@@ -95,7 +95,7 @@ def in_any(ranges: Sequence[IndexRange]) -> Q:
 
 
 def in_statuses(statuses: Iterable[str]) -> Q:
-    """Like ``status__in``, which matches no partial index. Blocked jobs are divided between two."""
+    """Like ``status__in``, which can't combine the partial indexes. Blocked jobs are divided between two."""
     blocked = Q(status=Status.BLOCKED, lane_state__isnull=True) | Q(status=Status.BLOCKED, lane_state__isnull=False)
     conditions = [blocked if each == Status.BLOCKED else Q(status=each) for each in sorted(statuses)]
     return Q(*conditions, _connector=Q.OR) if conditions else Q(pk__in=[])

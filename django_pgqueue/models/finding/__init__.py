@@ -1,7 +1,7 @@
 """
 Find the jobs of a queryset without reading the other done jobs, of which there may be millions.
 
-The planner doesn't do that by itself. ``status IN (…)`` matches none of the partial indexes, for
+The planner doesn't do that by itself. ``status IN (…)`` matches an index only for held and cancelled jobs, for
 ``ORDER BY id LIMIT …`` it prefers the primary key, and a queue's statistics are often stale. So `analysis` reads what
 the filters imply, `strategies` chooses an index, and `reader` lists *candidates* from it: the IDs that the jobs can
 have. The queryset's own filters are then applied to the candidates, so a strategy never changes a result.
@@ -13,7 +13,8 @@ An action, such as ``filter(task_path=…).cancel()``:
 3. Each step reads 1,000 candidates by ID. The action changes those that match, and only counts the done ones. After a
    step with little to change, the database counts a whole slice of them.
 
-A search, such as the admin's list for ``?queue=mail``:
+The admin first asks `changelist.access_for()`, and reads a list directly if an index finds its jobs. Otherwise it
+searches, as for ``?queue=mail``:
 
 1. `lists.scan` analyzes the queryset: it says nothing about status or task. So the strategy is TABLE.
 2. It reads slices of the table, newest first, until the list is full or it has got as far as its `Reach`.
