@@ -1,5 +1,6 @@
-"""pytest says so when the default markers leave out tests of a file that was named on the command line."""
+"""How a run is set up: the hint about tests that were left out, its server, its processes, and the stages of CI."""
 
+import fcntl
 import os
 import re
 import subprocess
@@ -56,6 +57,27 @@ def test_the_hint_counts_the_tests_that_its_advice_would_add(tmp_path, arguments
     lines = run.stdout.splitlines()
     assert [line for line in lines if "left out" in line] == hints
     assert "left out" not in lines[-1]
+
+
+@pytest.mark.parametrize("processes", [0, 1])
+def test_a_run_stops_with_advice_if_another_is_using_its_server(processes):
+    server = ROOT / ".postgres-test" / "in-use"
+    (folder := server / ("gw0" if processes else "")).mkdir(parents=True, exist_ok=True)
+    inherited = {name: value for name, value in os.environ.items() if not name.startswith(("DATABASE_", "PYTEST_X"))}
+
+    with (folder / "run.lock").open("w") as lock:
+        fcntl.lockf(lock, fcntl.LOCK_EX)
+        run = subprocess.run(
+            [sys.executable, "-m", "pytest", "-n", str(processes), "--color=no", "tests/db/test_finalize.py"],
+            cwd=ROOT,
+            env={**inherited, "TEST_SERVER": str(server)},
+            capture_output=True,
+            text=True,
+            timeout=120,
+        )
+
+    assert run.returncode and "give this run its own server with TEST_SERVER=" in run.stdout
+    assert int(re.search(r"(\d+) error", run.stdout.splitlines()[-1])[1]) < 20
 
 
 @pytest.mark.parametrize(("cores", "processes"), [(1, 2), (2, 3), (4, 6), (64, 8)])
