@@ -11,6 +11,7 @@ from django.db import connection
 from django.test.utils import isolate_apps
 
 from django_pgqueue import registry
+from django_pgqueue.signals import worker_process_started
 from tests.support.documents import DOCS, blocks
 
 PACKAGE = "tests.support.app.shop"  # Tasks must be inside an installed app.
@@ -43,6 +44,7 @@ def shop(request, monkeypatch, settings):
         settings.MAILERS = {"default": {"BACKEND": "django.core.mail.backends.locmem.EmailBackend"}}
     monkeypatch.setattr(registry, "_found", {})
     monkeypatch.setattr(check_registry, "deployment_checks", set(check_registry.deployment_checks))
+    monkeypatch.setattr(worker_process_started, "receivers", [*worker_process_started.receivers])
     monkeypatch.setenv("METRICS_TOKEN", "a long secret")
     package = types.ModuleType(PACKAGE)
     package.__path__ = []
