@@ -131,21 +131,22 @@ def unpooled_copy(connection: BaseDatabaseWrapper) -> BaseDatabaseWrapper:
 
 def atomic(using: str, *, savepoint: bool = True, durable: bool = False) -> transaction.Atomic:
     """Return ``transaction.atomic()`` for a block of ours that may be rolled back on the project's connection."""
-    connection = django.db.connections[using]
+    connection: Any = django.db.connections[using]
     if hasattr(connection, "search_path_set_schemas") and conf.tenant_path_is_set_once():
         _patch_tenants_rollback(type(connection))
-    return transaction.atomic(using, savepoint=savepoint, durable=durable)  # noqa: TID251 - the one caller
+    return transaction.atomic(using, savepoint=savepoint, durable=durable)  # noqa: TID251 - this is its replacement
 
 
+@lru_cache
 def _patch_tenants_rollback(wrapper_class: Any) -> None:
     """
     Make django-tenants set its search path again after a rollback has undone that. Since 3.14, it does so itself.
 
     Setting the path before BEGIN is no alternative: a pooler may give the transaction another session.
     """
-    original = wrapper_class.rollback
-    if original is not BaseDatabaseWrapper.rollback:
+    if any("rollback" in vars(each) for each in wrapper_class.__mro__ if each.__module__.startswith("django_tenants.")):
         return
+    original = wrapper_class.rollback
 
     @wraps(original)
     def rollback(connection: Any) -> None:

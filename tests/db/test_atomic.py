@@ -94,6 +94,21 @@ def test_the_rollback_of_later_versions_is_left_alone(wrapper, settings):
     assert type(wrapper).rollback is own
 
 
+def test_a_projects_own_rollback_is_wrapped_and_still_runs(wrapper, settings):
+    class ProjectWrapper(type(wrapper)):
+        def rollback(self):
+            rollbacks.append(self.tenant)
+            super().rollback()
+
+    settings.TENANT_LIMIT_SET_CALLS, wrapper.__class__, rollbacks = True, ProjectWrapper, []
+    consume("message")
+    wrapper.set_schema("green")
+
+    consume("message")
+
+    assert run_sql("SELECT current_setting('shop.tenant')") == [("green",)] and rollbacks == ["green"]
+
+
 def test_the_setting_alone_patches_no_other_backend(settings):
     settings.TENANT_LIMIT_SET_CALLS = True
 

@@ -19,6 +19,7 @@ def tenant_backend() -> Iterator[Any]:
     original = type(wrapper)
 
     class TenantWrapper(original):
+        __module__ = "django_tenants.postgresql_backend.base"
         tenant, search_path_set_schemas, statuses = "public", None, []
 
         def set_schema(self, name):

@@ -26,7 +26,7 @@ from .models import Revocation
 try:
     from django_pgqueue.db.base import atomic
 except ImportError:  # A running process of 0.11.0 or earlier may import this file after an upgrade.
-    from django.db.transaction import atomic  # type: ignore[assignment]  # noqa: TID251
+    from django.db.transaction import atomic  # noqa: TID251
 
 logger = logging.getLogger("django_pgqueue")
 
