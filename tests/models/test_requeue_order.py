@@ -8,6 +8,8 @@ import pytest
 from django.db import connection, transaction
 from django.test.utils import CaptureQueriesContext
 
+from django_pgqueue import registry
+from django_pgqueue.db.controls import shared_keys
 from django_pgqueue.models import Job, querysets
 from tests.support.app import tasks
 from tests.support.helpers import run_sql
@@ -87,7 +89,8 @@ def test_one_job_is_chosen_for_each_key_and_the_most_urgent_come_first(seed, mon
         (PATHS[0], "debounce", True),
     ],
 )
-def test_a_plain_requeue_sorts_the_keys_only_if_a_job_replaces_another(task_path, if_exists, replaces):
+def test_a_large_requeue_sorts_the_keys_only_if_a_job_replaces_another(monkeypatch, task_path, if_exists, replaces):
+    monkeypatch.setattr(shared_keys, "FEW_JOBS", 2)
     other = make_job("failed", job_key="b", if_exists="keep")
     first, last = (make_job("failed", task_path=task_path, job_key="a", if_exists=if_exists) for _ in range(2))
 
@@ -96,6 +99,16 @@ def test_a_plain_requeue_sorts_the_keys_only_if_a_job_replaces_another(task_path
 
     assert sorted(requeued()) == [other.pk, last.pk if replaces else first.pk]
     assert any("PARTITION BY job_key" in each["sql"] for each in statements) == replaces
+
+
+def test_a_small_requeue_of_different_keys_imports_no_task(monkeypatch):
+    monkeypatch.setattr(shared_keys, "FEW_JOBS", 2)
+    monkeypatch.setattr(registry, "find", pytest.fail)
+    jobs = [make_job("failed", job_key=key) for key in "ab"]
+
+    Job.objects.filter(status="failed").requeue()
+
+    assert sorted(requeued()) == [job.pk for job in jobs]
 
 
 @pytest.mark.system

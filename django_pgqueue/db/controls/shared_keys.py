@@ -41,7 +41,10 @@ SUPERSEDED_SQL = f"""{_KEYED_SQL}
 SELECT {_TASKS_SQL}, ARRAY(SELECT id FROM keyed WHERE NOT is_last AND (replaces OR %s))
 """
 
-MODES_SQL = 'SELECT DISTINCT task_path COLLATE "C", if_exists COLLATE "C" FROM ({query}) AS selected ({columns})'
+MODES_SQL = """
+SELECT task_path COLLATE "C", if_exists COLLATE "C", count(*) FROM ({query}) AS selected ({columns}) GROUP BY 1, 2
+"""
+FEW_JOBS = 10_000  # Sorting this many is cheap, whereas looking up their tasks may import much of the project.
 
 
 def superseded(connection: Connection, query: Query, *, keeps_only_last: bool = False) -> set[int]:
@@ -50,7 +53,8 @@ def superseded(connection: Connection, query: Query, *, keeps_only_last: bool = 
         with connection.cursor() as cursor:  # Few tasks replace, and this is much cheaper than sorting the keys.
             cursor.execute(MODES_SQL.format(query=query[0], columns=", ".join(KEY_COLUMNS)), query[1])
             modes = cursor.fetchall()
-        if not any(mode in REPLACING if mode else _replaces(path) for path, mode in modes):
+        are_few = sum(count for _, _, count in modes) <= FEW_JOBS
+        if not any(mode in REPLACING if mode else are_few or _replaces(path) for path, mode, _ in modes):
             return set()
     return set(_run(connection, SUPERSEDED_SQL, KEY_COLUMNS, query, keeps_only_last)[0])
 
