@@ -155,13 +155,13 @@ def test_a_flood_hides_no_other_task_and_low_counts_are_marked(admin, monkeypatc
 
 
 def test_the_sample_of_a_task_has_its_newest_job_and_older_ones(monkeypatch):
-    monkeypatch.setattr(dead_letters, "SCANNED_JOBS", 2)
-    letters = make_dead_letters(5, task_path="shop.charge")
-    make_flood(2)
+    monkeypatch.setattr(dead_letters, "SCANNED_JOBS", 4)
+    letters = make_dead_letters(10, task_path="shop.charge")
+    make_flood(4)
 
     [cause] = [cause for cause in causes() if cause.task_path == "shop.charge"]
 
-    assert cause.example_id == letters[4].pk and cause.first_at < letters[3].finished_at
+    assert cause.example_id == letters[9].pk and cause.first_at <= letters[3].finished_at
 
 
 def make_causes(fingerprints, task_path="shop.charge"):
@@ -184,7 +184,15 @@ def test_the_sample_finds_causes_that_are_earlier_or_alternate(monkeypatch, fing
     assert found.keys() == set(fingerprints) and sum(found.values()) == 10
 
 
-@pytest.mark.parametrize("count", [1, 3, 4, 5, 9])
+def test_the_sample_finds_a_rare_cause_among_the_newest_jobs_of_a_task(monkeypatch):
+    monkeypatch.setattr(dead_letters, "SCANNED_JOBS", 10)
+    make_causes("a" * 90 + "bba")
+    make_flood(10)
+
+    assert {cause.fingerprint: cause.jobs for cause in causes()} == {"noisy": 10, "a": 8, "b": 2}
+
+
+@pytest.mark.parametrize("count", [1, 2, 3, 4, 5, 9])
 def test_the_sample_has_no_job_twice(monkeypatch, count):
     monkeypatch.setattr(dead_letters, "SCANNED_JOBS", 4)
     make_causes("abcdefghi"[:count])

@@ -5,7 +5,7 @@ Each group links to the job list filtered to that group, where it can be requeue
 
 Finding a job's cause takes a lookup, so only the newest SCANNED_JOBS are all grouped. The older ones, up to
 SEARCHED_DEAD_LETTERS, are sampled: their tasks share SCANNED_JOBS lookups equally, so that one can't hide another.
-A task's sample is spread evenly over its jobs, so that an earlier cause shows too.
+Half of a task's sample is its newest jobs. The other half is spread over the rest, so that an earlier cause shows too.
 """
 
 from datetime import datetime
@@ -34,8 +34,8 @@ SHOWN_GROUPS = 100
 SHOWN_MESSAGE_CHARS = 200
 
 # The lateral joins find each job's last attempt by index. The message is read for only one job per group. Arrays yield
-# the sample without sorting the older jobs. It has the first job of a task's array, usually the newest, and one from
-# each later part. A hash picks those, because a fixed stride would miss one of two causes that alternate.
+# the sample without sorting the older jobs. They are usually in order, newest first. The rest of an array is divided
+# into parts, and a hash picks a job from each, because a fixed stride would miss one of two causes that alternate.
 GROUPS_SQL = """
 WITH newest AS MATERIALIZED (
     SELECT id, task_path, finished_at
@@ -60,11 +60,13 @@ WITH newest AS MATERIALIZED (
       FROM (
         TABLE newest
         UNION ALL
-        SELECT ids[place], task_path COLLATE "default", times[place]
+        SELECT unnest(ids[:share / 2]), task_path COLLATE "default", unnest(times[:share / 2]) FROM older
+        UNION ALL
+        SELECT ids[share / 2 + place], task_path COLLATE "default", times[share / 2 + place]
           FROM older, unnest(ARRAY(
-                SELECT first + 1 + LEAST(part, 1) * mod(hashint8(part) & 2147483647, (part + 1) * jobs / parts - first)
-                  FROM LEAST(jobs, share) AS parts, generate_series(0, parts - 1) AS part,
-                       LATERAL (SELECT part * jobs / parts AS first) AS bounds
+                SELECT first + 1 + LEAST(part, 1) * mod(hashint8(part) & 2147483647, (part + 1) * rest / parts - first)
+                  FROM GREATEST(jobs - share / 2, 0) AS rest, LEAST(rest, share - share / 2) AS parts,
+                       generate_series(0, parts - 1) AS part, LATERAL (SELECT part * rest / parts AS first) AS bounds
                )) AS place
       ) AS job
       LEFT JOIN LATERAL (
