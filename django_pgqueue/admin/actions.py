@@ -93,7 +93,7 @@ from .period_field import unit_warnings
 from .readonly import ReadOnlyAdmin
 from .rendering import job_detail
 from .rendering.display import datetime_html, seconds_between
-from .transactions import View
+from .transactions import View, is_own_action
 
 CONFIRMATION_THRESHOLD = 20  # more selected jobs than this require confirmation
 ACTION_FIELDS = ("action", "CHANGE_FORM-action")  # in the change list, and on the job page (Django 6.1+)
@@ -450,8 +450,10 @@ class JobActionsAdmin(ReadOnlyAdmin):
         except Exception as error:
             if count := changed_before(error):
                 self.message_user(request, action.done % {"count": count}, messages.WARNING)
-            has_timed_out = sqlstate_of(error) == "57014" and selects_across(request)
-            if has_timed_out and not count and not connections[self.database].in_atomic_block:  # It must roll back.
+            has_timed_out = sqlstate_of(error) == "57014" and selects_across(request) and not count
+            # An open transaction must roll back, and a subclass must not continue as if the action had run.
+            may_report = has_timed_out and not connections[self.database].in_atomic_block
+            if may_report and is_own_action(self, request, ["changelist_view", "response_action"]):
                 self.message_user(request, TIMED_OUT, messages.ERROR)
                 return None
             if not isinstance(error, IntegrityError):

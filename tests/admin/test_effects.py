@@ -16,7 +16,7 @@ from tests.support.admin_pages import messages_of, text_of
 from tests.support.effects import Gateway, run_attempt, run_next_attempt
 from tests.support.forms import submit_form
 from tests.support.helpers import row
-from tests.support.jobs import make_job
+from tests.support.jobs import NOON, make_job
 
 LIST = reverse("admin:django_pgqueue_effect_changelist")
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("in_english")]
@@ -177,7 +177,7 @@ def test_only_the_selected_effects_that_are_in_doubt_are_answered(admin, in_doub
 def test_a_page_links_to_the_jobs_that_its_effect_still_holds(admin, in_doubt):
     effect, second, _, cancelled = in_doubt
     held = [each.job_id for each in (effect, second, cancelled)]
-    Effect.objects.filter(pk=effect.pk).update(held_jobs=held, ended_at=admin_pages.NOON)
+    Effect.objects.filter(pk=effect.pk).update(held_jobs=held, ended_at=NOON)
 
     page = text_of(admin.get(page_of(effect.key)))
 

@@ -9,7 +9,7 @@ from html import unescape
 
 import pytest
 from django.contrib.admin import SimpleListFilter, site
-from django.db import DataError, OperationalError, connection
+from django.db import DataError, OperationalError, connection, transaction
 from django.test.utils import CaptureQueriesContext
 
 from django_pgqueue.admin import JobAdmin, changelist
@@ -182,7 +182,7 @@ def test_the_confirmation_says_how_the_command_differs(admin, pgqueue, action):
 
     assert [job.pk for job in Job.objects.filter(status="failed")] == removed
     assert "except those of a backend that you have removed" in text_of(page) and "time limit" not in text_of(page)
-    assert ("Add --limit or --spread" in text_of(page)) == (action == "requeue")
+    assert ("It has --limit and --spread" in text_of(page)) == (action == "requeue")
 
 
 def test_a_small_confirmation_has_no_warning(admin):
@@ -295,6 +295,33 @@ def test_a_timeout_in_the_transaction_of_a_subclass_rolls_it_back(admin, monkeyp
         confirm(admin, "requeue", "?status=failed", confirmed="yes")
 
     assert not Job.objects.exclude(status="failed")
+
+
+@pytest.mark.django_db(transaction=True)
+def test_a_timeout_rolls_back_a_transaction_around_our_own_action(admin):
+    fail("KeyError")
+
+    with timing_out(READS_KEYS), pytest.raises(OperationalError), transaction.atomic():
+        confirm(admin, "requeue", "?status=failed", confirmed="yes")
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("name", ["requeue", "response_action"])
+def test_a_subclass_does_not_continue_after_a_timeout(admin, monkeypatch, name):
+    @wraps(original := getattr(JobAdmin, name))
+    def method(*arguments, **options):
+        response = original(*arguments, **options)
+        continued.append(name)
+        return response
+
+    continued = []
+    monkeypatch.setattr(site.get_model_admin(Job), "__class__", type("ShopAdmin", (JobAdmin,), {name: method}))
+    fail("KeyError")
+
+    with timing_out(READS_KEYS), pytest.raises(OperationalError):
+        confirm(admin, "requeue", "?status=failed", confirmed="yes")
+
+    assert continued == []
 
 
 @pytest.mark.django_db(transaction=True)

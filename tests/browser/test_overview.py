@@ -231,7 +231,7 @@ def test_a_capped_number_stays_inside_its_card(visit, width):
     page.goto(OVERVIEW)
 
     overflows = page.locator(".pgqueue-numbers .pgqueue-value").evaluate_all(
-        "values => values.map(each => (each.textContent = '250,000+', each.scrollWidth - each.clientWidth))"
+        "values => values.map(each => (each.textContent = '10,000+', each.scrollWidth - each.clientWidth))"
     )
 
     assert overflows == [0] * 6
