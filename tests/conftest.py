@@ -6,6 +6,7 @@ import signal
 import sys
 import traceback
 from collections import Counter
+from pathlib import Path
 from unittest import mock
 
 import psycopg
@@ -116,11 +117,11 @@ def django_db_modify_db_settings(django_db_modify_db_settings, request):
     """Stop before the databases are created if another run is using this server. Each would drop the other's."""
     from django.conf import settings
 
-    if settings.SERVER_FOLDER is None:
+    if os.environ.get("DATABASE_URL"):
         yield
         return
-    settings.SERVER_FOLDER.mkdir(parents=True, exist_ok=True)
-    with (settings.SERVER_FOLDER / "run.lock").open("w") as lock:
+    sockets = settings.DATABASES["default"]["OPTIONS"]["host"]
+    with Path(sockets, "run.lock").open("w") as lock:
         try:
             fcntl.lockf(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)  # Unlike with flock(), a forked worker doesn't keep it.
         except (BlockingIOError, PermissionError):

@@ -14,15 +14,13 @@ sys.path.insert(0, str(ROOT / "example_project"))  # For private_postgres, which
 env = environ.Env()
 
 database_url = os.environ.get("DATABASE_URL")
-SERVER_FOLDER = None  # of the suite's own server
 if not database_url:
     import private_postgres
 
     # Concurrent test runs and pytest-xdist processes each need their own server.
     directory = Path(os.environ.get("TEST_SERVER", ".postgres-test"), os.environ.get("PYTEST_XDIST_WORKER", ""))
-    SERVER_FOLDER = ROOT / directory
     not_durable = {"fsync": "off", "synchronous_commit": "off", "full_page_writes": "off"}
-    database_url = private_postgres.shared_url(SERVER_FOLDER, {**not_durable, "max_prepared_transactions": 2})
+    database_url = private_postgres.shared_url(ROOT / directory, {**not_durable, "max_prepared_transactions": 2})
 
 DATABASES = {
     "default": {**env.db_url_config(database_url), "ATOMIC_REQUESTS": False},

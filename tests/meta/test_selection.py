@@ -5,7 +5,9 @@ import os
 import re
 import subprocess
 import sys
+from pathlib import Path
 
+import private_postgres
 import pytest
 
 from tests.support.documents import ROOT
@@ -62,10 +64,10 @@ def test_the_hint_counts_the_tests_that_its_advice_would_add(tmp_path, arguments
 @pytest.mark.parametrize("processes", [0, 1])
 def test_a_run_stops_with_advice_if_another_is_using_its_server(processes):
     server = ROOT / ".postgres-test" / "in-use"
-    (folder := server / ("gw0" if processes else "")).mkdir(parents=True, exist_ok=True)
+    sockets = private_postgres.shared_url(server / ("gw0" if processes else "")).partition("host=")[2]
     inherited = {name: value for name, value in os.environ.items() if not name.startswith(("DATABASE_", "PYTEST_X"))}
 
-    with (folder / "run.lock").open("w") as lock:
+    with Path(sockets, "run.lock").open("w") as lock:
         fcntl.lockf(lock, fcntl.LOCK_EX)
         run = subprocess.run(
             [sys.executable, "-m", "pytest", "-n", str(processes), "--color=no", "tests/db/test_finalize.py"],
