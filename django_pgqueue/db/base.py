@@ -133,7 +133,7 @@ def atomic(using: str, *, savepoint: bool = True, durable: bool = False) -> tran
     """Return ``transaction.atomic()`` for a block of ours that may be rolled back on the project's connection."""
     connection: Any = django.db.connections[using]
     if hasattr(connection, "search_path_set_schemas") and conf.tenant_path_is_set_once():
-        _patch_tenants_rollback(type(connection))
+        _patch_tenants_rollback(connection.__class__)
     return transaction.atomic(using, savepoint=savepoint, durable=durable)  # noqa: TID251 - this is its replacement
 
 
