@@ -150,8 +150,10 @@ def _patch_tenants_rollback(wrapper_class: Any) -> None:
 
     @wraps(original)
     def rollback(connection: Any) -> None:
-        connection.search_path_set_schemas = None
-        original(connection)
+        try:
+            original(connection)
+        finally:  # A subclass's method may run a query, which sets the path.
+            connection.search_path_set_schemas = None
 
     wrapper_class.rollback = rollback
 

@@ -97,7 +97,7 @@ def test_the_rollback_of_later_versions_is_left_alone(wrapper, settings):
 def test_a_projects_own_rollback_is_wrapped_and_still_runs(wrapper, settings):
     class ProjectWrapper(type(wrapper)):
         def rollback(self):
-            rollbacks.append(self.tenant)
+            rollbacks.extend(run_sql("SELECT 'logged'"))
             super().rollback()
 
     settings.TENANT_LIMIT_SET_CALLS, wrapper.__class__, rollbacks = True, ProjectWrapper, []
@@ -106,7 +106,7 @@ def test_a_projects_own_rollback_is_wrapped_and_still_runs(wrapper, settings):
 
     consume("message")
 
-    assert run_sql("SELECT current_setting('shop.tenant')") == [("green",)] and rollbacks == ["green"]
+    assert run_sql("SELECT current_setting('shop.tenant')") == [("green",)] and rollbacks == [("logged",)]
 
 
 def test_the_setting_alone_patches_no_other_backend(settings):
