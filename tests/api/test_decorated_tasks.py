@@ -84,7 +84,7 @@ def test_a_decorator_may_remove_arguments():
     ],
 )
 def test_an_edit_that_may_break_the_call_is_applied_with_a_warning(caplog, edit, reason):
-    job_id = tasks.unknown.enqueue(123).id
+    job_id = tasks.unknown.enqueue(123).job_id
 
     assert Job.objects.get().edit(**edit)
 
@@ -117,7 +117,7 @@ def test_many_jobs_get_one_warning_for_each_task(caplog):
 @pytest.mark.parametrize("flags", [[], ["--dry-run"]], ids=str)
 @pytest.mark.parametrize(("subcommand", "status"), [("edit-waiting", "pending"), ("edit", "failed")])
 def test_the_command_shows_the_new_call_and_the_remedy(capsys, caplog, subcommand, status, flags):
-    job_id = tasks.unknown.enqueue(123).id
+    job_id = tasks.unknown.enqueue(123).job_id
     Job.objects.update(status=status, finished_at=timezone.now() if status == "failed" else None)
 
     call_command("pgqueue", subcommand, job_id, "--set", "password=correct horse", *flags)
@@ -127,13 +127,13 @@ def test_the_command_shows_the_new_call_and_the_remedy(capsys, caplog, subcomman
     assert "give the complete --args and --kwargs" in warning
     assert not caplog.records
 
-    Job.objects.filter(pk=tasks.unknown.enqueue(123).id).edit({"x": 1})
+    Job.objects.filter(pk=tasks.unknown.enqueue(123).job_id).edit({"x": 1})
     assert "may not fit its function" in caplog.text, "a later edit in Python must be logged again"
 
 
 @pytest.mark.usefixtures("in_english")
 def test_the_admin_shows_the_new_call_and_the_remedy(admin):
-    job_id = tasks.unknown.enqueue(123).id
+    job_id = tasks.unknown.enqueue(123).job_id
     form = {"args": '[1, "<b>"]', "kwargs": '{"password": "correct horse"}'}
 
     page = admin.post(f"{LIST}{job_id}/edit/?raw=1", form, follow=True)

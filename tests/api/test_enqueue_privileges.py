@@ -21,19 +21,19 @@ DEPENDENT = [*ANY, "UPDATE ON django_pgqueue_job", "SELECT, INSERT ON django_pgq
 
 keyed = nothing.using(job_key="key")
 KINDS = {
-    "plain": (ANY, lambda first: nothing.enqueue().id),
+    "plain": (ANY, lambda first: nothing.enqueue().job_id),
     "bulk": (ANY, lambda first: nothing.enqueue_many([[]])[0]),
-    "ordered": (ANY, lambda first: nothing.using(order_key="order").enqueue().id),
-    "delayed": (ANY, lambda first: nothing.using(run_after=first.enqueued_at, expires=60).enqueue().id),
-    "dependent": (DEPENDENT, lambda first: nothing.using(depends_on=[first]).enqueue().id),
-    "keep": (KEYED, lambda first: keyed.enqueue().id),
+    "ordered": (ANY, lambda first: nothing.using(order_key="order").enqueue().job_id),
+    "delayed": (ANY, lambda first: nothing.using(run_after=first.enqueued_at, expires=60).enqueue().job_id),
+    "dependent": (DEPENDENT, lambda first: nothing.using(depends_on=[first]).enqueue().job_id),
+    "keep": (KEYED, lambda first: keyed.enqueue().job_id),
     "keep bulk": (KEYED, lambda first: nothing.enqueue_many([[]], job_keys=["key"])[0]),
     "keep SQL": (
         KEYED,
         lambda first: run_sql("SELECT pgqueue_enqueue(%s, job_key => 'key')", [keyed.module_path])[0][0],
     ),
-    "replace": (REPLACING, lambda first: keyed.using(if_exists="replace").enqueue().id),
-    "debounce": (REPLACING, lambda first: keyed.using(if_exists="debounce", delay=1, max_delay=5).enqueue().id),
+    "replace": (REPLACING, lambda first: keyed.using(if_exists="replace").enqueue().job_id),
+    "debounce": (REPLACING, lambda first: keyed.using(if_exists="debounce", delay=1, max_delay=5).enqueue().job_id),
 }
 
 
@@ -57,14 +57,14 @@ def test_the_documented_grants_are_enough(kind, holder):
     elif holder != "waiting":
         run_sql("UPDATE django_pgqueue_job SET expires_at = now() - interval '1 s'")
     if holder == "unanswered":
-        Effect.objects.create(key="charge", status="unknown", held_jobs=[int(first.id)])
+        Effect.objects.create(key="charge", status="unknown", held_jobs=[first.job_id])
 
     with role_with(grants):
         job_id = enqueue(first)
 
     is_expired = holder == "expired" and grants is KEYED
-    assert (str(job_id) != first.id) is (is_expired or grants in (ANY, DEPENDENT))
-    assert (Job.objects.get(pk=first.id).status == "cancelled") is is_expired
+    assert (str(job_id) != first.job_id) is (is_expired or grants in (ANY, DEPENDENT))
+    assert (Job.objects.get(pk=first.job_id).status == "cancelled") is is_expired
 
 
 def test_a_role_that_cannot_read_jobs_learns_nothing_about_their_effects():

@@ -89,7 +89,7 @@ def test_the_next_job_of_an_order_starts_at_once():
     Job.objects.settle([attempt.run(claim_one(), None).outcome])
 
     assert state(first) == EXPIRED
-    assert claim_one().id == int(second.id)
+    assert claim_one().id == second.job_id
 
 
 def test_waiting_jobs_are_expired_in_any_status():
@@ -118,7 +118,7 @@ def test_an_expired_job_frees_its_key_without_a_worker(how, is_claimed):
 
     if how == "bulk":
         new, same, other = tasks.expiring.enqueue_many([[]] * 3, job_keys=["k", "k", "other"])
-        assert (same, other) == (new, int(kept.id))
+        assert (same, other) == (new, kept.job_id)
     else:
         new = tasks.expiring.using(job_key="k", if_exists=how).enqueue()
 
@@ -127,13 +127,13 @@ def test_an_expired_job_frees_its_key_without_a_worker(how, is_claimed):
 
 def test_expired_jobs_are_pruned_like_done_ones():
     expired, cancelled = tasks.expiring.enqueue(), tasks.expiring.enqueue()
-    Job.objects.filter(pk=cancelled.id).cancel()
+    Job.objects.filter(pk=cancelled.job_id).cancel()
     expire(expired)
     run_jobs()
 
     pruning.prune(connection, 0, 0, 100)
 
-    assert Job.objects.get().pk == int(cancelled.id)
+    assert Job.objects.get().pk == cancelled.job_id
 
 
 @pytest.mark.parametrize("is_held", [True, False], ids=["held", "before its retry"])

@@ -33,7 +33,7 @@ replacing = send_one_receipt.using(if_exists="replace")
 
 def seconds_until_due(result):
     """Return the seconds from the job's creation until it is due."""
-    available_at, created_at = row(int(result.id), "available_at", "created_at")
+    available_at, created_at = row(result.job_id, "available_at", "created_at")
     return round((available_at - created_at).total_seconds())
 
 
@@ -45,8 +45,8 @@ class TestReplace:
 
         second = replacing.using(priority=5, run_after=tomorrow).enqueue(1, text="new")
 
-        assert (second.id, second.created, second.kwargs) == (first.id, False, {"text": "new"})
-        assert row(int(first.id), "priority", "available_at") == (5, tomorrow)
+        assert (second.job_id, second.created, second.kwargs) == (first.job_id, False, {"text": "new"})
+        assert row(first.job_id, "priority", "available_at") == (5, tomorrow)
 
     def test_started_job_keeps_arguments_until_finished(self):
         replacing.enqueue(1, text="old")
@@ -59,13 +59,13 @@ class TestReplace:
 
     def test_replaced_job_keeps_queue_position(self):
         first = replacing.enqueue(1, text="old")
-        due = row(int(first.id), "available_at")
+        due = row(first.job_id, "available_at")
 
         replacing.enqueue(1, text="new")
-        assert row(int(first.id), "available_at") == due
+        assert row(first.job_id, "available_at") == due
 
         replacing.using(priority=1).enqueue(1, text="new")  # A new priority moves it to the back.
-        assert row(int(first.id), "available_at") > due
+        assert row(first.job_id, "available_at") > due
 
     def test_held_job_stays_held(self):
         first = replacing.enqueue(1, text="old")
@@ -73,7 +73,7 @@ class TestReplace:
 
         replacing.enqueue(1, text="new")
 
-        assert row(int(first.id), "status", "kwargs") == ("held", {"text": "new"})
+        assert row(first.job_id, "status", "kwargs") == ("held", {"text": "new"})
 
 
 @pytest.mark.django_db
@@ -85,7 +85,7 @@ class TestDebounce:
 
         second = update_search.enqueue(7, "b")
 
-        assert (second.id, second.args) == (first.id, [7, "b"])
+        assert (second.job_id, second.args) == (first.job_id, [7, "b"])
         assert seconds_until_due(first) == 130
         assert run_jobs() == []
 
@@ -111,7 +111,7 @@ def test_error_policy_raises_while_key_is_held():
     strict = send_one_receipt.using(if_exists="error")
     first = strict.enqueue(1)
 
-    with pytest.raises(JobKeyHeld, match=f"Job {first.id} has the key 'receipt:1'"):
+    with pytest.raises(JobKeyHeld, match=f"Job {first.job_id} has the key 'receipt:1'"):
         strict.enqueue(1)
 
     assert strict.enqueue(2).created  # the transaction is still usable
@@ -166,11 +166,11 @@ def test_conflict_leaves_transaction_and_other_tasks_intact(if_exists):
     with transaction.atomic():
         Mark.objects.create(note="before")
         with suppress(JobKeyHeld):
-            assert mine.enqueue().id == first.id
+            assert mine.enqueue().job_id == first.job_id
         Mark.objects.create(note="after")
 
     assert (Mark.objects.count(), Job.objects.count()) == (2, 2)
-    assert row(int(other.id), "args", "status") == ([1, 2], "pending")
+    assert row(other.job_id, "args", "status") == ([1, 2], "pending")
 
 
 @pytest.mark.django_db
@@ -178,12 +178,12 @@ def test_job_failed_by_recovery_releases_key():
     first = send_one_receipt.enqueue(1)
     Job.objects.update(max_attempts=1)
     claim_one()
-    expire_lease(int(first.id))
+    expire_lease(first.job_id)
     assert not send_one_receipt.enqueue(1).created
 
     Job.objects.recover()
 
-    assert row(int(first.id), "status") == ("failed",)
+    assert row(first.job_id, "status") == ("failed",)
     assert send_one_receipt.enqueue(1).created
 
 
@@ -200,8 +200,8 @@ class TestConcurrency:
             other = InThread(lambda: replacing.enqueue(1, text="theirs"))
             wait_for_waiter(pid_of(connection))
 
-        assert other.result().id == first.id
-        assert row(int(first.id), "kwargs") == ({"text": "theirs"},)
+        assert other.result().job_id == first.job_id
+        assert row(first.job_id, "kwargs") == ({"text": "theirs"},)
 
     def test_replace_creates_new_job_if_holder_finishes(self):
         """Merging the call into a finished job would lose it."""
@@ -219,13 +219,13 @@ class TestConcurrency:
     def test_postponed_ordered_job_is_blocked_again(self):
         ordered = replacing.using(order_key="customer:7")
         first, second = ordered.enqueue(1), ordered.enqueue(2)
-        assert admit() == [int(first.id)]
+        assert admit() == [first.job_id]
 
         ordered.using(run_after=timezone.now() + timedelta(hours=1)).enqueue(1)
 
-        assert admit() == [int(second.id)]
-        make_due(int(first.id))
-        assert [run_next(), run_next()] == [int(second.id), int(first.id)]
+        assert admit() == [second.job_id]
+        make_due(first.job_id)
+        assert [run_next(), run_next()] == [second.job_id, first.job_id]
 
     def test_replace_can_change_order_key(self):
         first = replacing.using(order_key="customer:7").enqueue(1)
@@ -237,5 +237,5 @@ class TestConcurrency:
 
         replacing.using(order_key="customer:9").enqueue(3)
 
-        assert row(int(first.id), "lane", "status") == ("order:customer:8", "blocked")
-        assert admit() == [int(first.id), int(third.id), int(second.id)]
+        assert row(first.job_id, "lane", "status") == ("order:customer:8", "blocked")
+        assert admit() == [first.job_id, third.job_id, second.job_id]

@@ -138,7 +138,7 @@ class TestOneKey:
 @pytest.mark.django_db
 class TestManyKeys:
     def test_duplicate_and_held_keys_return_existing_ids(self):
-        held = {f"key {number}": int(nothing.using(job_key=f"key {number}").enqueue().id) for number in range(5)}
+        held = {f"key {number}": nothing.using(job_key=f"key {number}").enqueue().job_id for number in range(5)}
         keys = [f"key {number}" for number in range(90)] + [f"key {number}" for number in range(10, 20)]
 
         ids = nothing.enqueue_many([[]] * 100, job_keys=keys)
@@ -179,7 +179,7 @@ class TestTwoCallers:
 
         result = waiting.result()
 
-        assert (result.created, int(result.id)) == (False, holder_id)
+        assert (result.created, result.job_id) == (False, holder_id)
         assert Job.objects.count() == 1
 
     def test_key_is_taken_after_holder_rolls_back(self):
@@ -188,7 +188,7 @@ class TestTwoCallers:
         result = waiting.result()
 
         assert result.created
-        assert int(result.id) != holder_id
+        assert result.job_id != holder_id
         assert Job.objects.count() == 1
 
     def test_enqueue_many_waits_for_uncommitted_holder(self):
@@ -231,7 +231,7 @@ class TestTwoCallers:
 
     def test_existing_job_is_not_claimed_until_caller_commits(self):
         """Otherwise it would run without the caller's data, and no later job would process that data."""
-        found = [int(nothing.using(job_key=key).enqueue().id) for key in "abc"]
+        found = [nothing.using(job_key=key).enqueue().job_id for key in "abc"]
         with transaction.atomic():
             nothing.using(job_key="a").enqueue()
             nothing.enqueue_many([[], []], job_keys=["b", "new"])
@@ -242,7 +242,7 @@ class TestTwoCallers:
 
     def test_constant_enqueues_do_not_starve_job(self):
         """With overlapping callers, the row could be locked at all times."""
-        found = int(nothing.using(job_key=KEY).enqueue().id)
+        found = nothing.using(job_key=KEY).enqueue().job_id
         run_sql("UPDATE django_pgqueue_job SET available_at = clock_timestamp() - interval '6 s'")
         with transaction.atomic():
             nothing.using(job_key=KEY).enqueue()

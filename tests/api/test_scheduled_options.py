@@ -263,7 +263,7 @@ def test_scheduled_call_shares_its_order_with_the_same_enqueued_call(value, by_n
     assert schedule.run_now().is_new
     admit()
 
-    assert Job.objects.get(status="pending").pk == int(first.id)
+    assert Job.objects.get(status="pending").pk == first.job_id
 
 
 def test_format_spec_in_a_key_applies_to_the_typed_value():

@@ -61,7 +61,7 @@ def test_jobs_run_in_the_language_and_time_zone_of_their_enqueue(db):
 def test_a_slot_applies_them_to_one_job_only(make_slots, task):
     with translation.override("de"), timezone.override("Europe/Berlin"):
         task.enqueue(task.name)
-    Job.objects.filter(pk=task.enqueue(task.name).id).update(metadata=None)
+    Job.objects.filter(pk=task.enqueue(task.name).job_id).update(metadata=None)
     slots, rows = make_slots(1), [claim_one(), claim_one()]
 
     slots.submit(
@@ -95,7 +95,7 @@ def test_fixed_offsets_and_deactivated_translations(db, zone, time):
     "metadata", [{"language": 1}, {"language": "../de"}, {"time_zone": "Mars/Olympus"}, {"time_zone": [1]}], ids=str
 )
 def test_an_invalid_value_fails_only_its_job(db, metadata):
-    Job.objects.filter(pk=tasks.act.using(max_attempts=1).enqueue("act").id).update(metadata=metadata)
+    Job.objects.filter(pk=tasks.act.using(max_attempts=1).enqueue("act").job_id).update(metadata=metadata)
     tasks.act.enqueue("act")
 
     failed, following = run_jobs()

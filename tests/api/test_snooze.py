@@ -30,7 +30,7 @@ def test_snoozed_job_is_delayed_and_keeps_attempts(delay, seconds):
 
 
 def test_snoozing_task_runs_again_when_due():
-    job_id = int(snooze.enqueue(3_600).id)
+    job_id = snooze.enqueue(3_600).job_id
 
     for times in (1, 2, 3):
         [result] = run_jobs()
@@ -41,7 +41,7 @@ def test_snoozing_task_runs_again_when_due():
 
 
 def test_job_fails_after_max_snoozes(caplog):
-    job_id = int(snooze.enqueue(0).id)
+    job_id = snooze.enqueue(0).job_id
     Job.objects.filter(pk=job_id).update(snoozes=MAX_SNOOZES)
 
     run_jobs()
@@ -51,7 +51,7 @@ def test_job_fails_after_max_snoozes(caplog):
 
 
 def test_requeue_resets_snooze_count():
-    job_id = int(snooze.enqueue(3_600).id)
+    job_id = snooze.enqueue(3_600).job_id
     Job.objects.filter(pk=job_id).update(snoozes=MAX_SNOOZES)
     run_jobs()
 
@@ -63,7 +63,7 @@ def test_requeue_resets_snooze_count():
 
 @pytest.mark.parametrize("delay", ["soon", None, float("nan")])
 def test_invalid_delay_is_logged_and_uses_no_attempt(delay, caplog):
-    job_id = int(snooze.enqueue("soon" if delay == "soon" else None if delay is None else "nan").id)
+    job_id = snooze.enqueue("soon" if delay == "soon" else None if delay is None else "nan").job_id
 
     run_jobs()
 

@@ -94,15 +94,15 @@ def test_arguments_are_plain_json_with_the_types_beside_them():
     plain = tasks.mirror.enqueue(str(ID))
 
     assert Job.objects.filter(args__0=str(ID)).count() == 2
-    assert row(typed.id, "arg_types") == ({"args": {"0": "uuid"}, "kwargs": {"prices": ["decimal"]}},)
-    assert Job.objects.filter(arg_types__isnull=True).get().pk == int(plain.id)
+    assert row(typed.job_id, "arg_types") == ({"args": {"0": "uuid"}, "kwargs": {"prices": ["decimal"]}},)
+    assert Job.objects.filter(arg_types__isnull=True).get().pk == plain.job_id
 
 
 @pytest.mark.parametrize(
     "types", [{"args": {"0": "os.system"}}, {"args": {"0": "uuid"}}, {"args": ["date", "date"]}, "uuid", 7, [[[]]]]
 )
 def test_a_row_with_invalid_types_fails_only_its_job(types):
-    Job.objects.filter(pk=tasks.mirror.enqueue("text").id).update(arg_types=types)
+    Job.objects.filter(pk=tasks.mirror.enqueue("text").job_id).update(arg_types=types)
     tasks.mirror.enqueue(ID)
 
     bad, good = run_jobs()
@@ -156,13 +156,13 @@ def test_keys_are_computed_from_typed_values():
 def test_a_typed_value_is_a_literal_key():
     result = tasks.step.using(job_key=ID, order_key=Decimal("1.0")).enqueue()
 
-    assert row(result.id, "job_key", "lane") == (str(ID), "order:1")
-    assert tasks.step.enqueue_many([[]], job_keys=[ID]) == [int(result.id)]
+    assert row(result.job_id, "job_key", "lane") == (str(ID), "order:1")
+    assert tasks.step.enqueue_many([[]], job_keys=[ID]) == [result.job_id]
 
 
 @pytest.mark.parametrize("text", ["sNaN", "1E+9999", "1E-9999"])
 def test_an_extreme_decimal_is_a_short_key(text):
-    assert row(tasks.step.using(job_key=Decimal(text)).enqueue().id, "job_key") == (text,)
+    assert row(tasks.step.using(job_key=Decimal(text)).enqueue().job_id, "job_key") == (text,)
 
 
 def test_a_decimal_typed_as_a_json_number_keeps_its_digits():

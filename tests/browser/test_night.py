@@ -54,7 +54,7 @@ def night(start_worker, monkeypatch):
     killed.kill_all()
     run_sql("UPDATE django_pgqueue_worker SET seen_at = seen_at - interval '5 min' WHERE name = %s", [name])
     # As if it had begun hours ago.
-    run_sql("UPDATE django_pgqueue_job SET claimed_at = claimed_at - interval '2 h' WHERE id = %s", [int(hanging.id)])
+    run_sql("UPDATE django_pgqueue_job SET claimed_at = claimed_at - interval '2 h' WHERE id = %s", [hanging.job_id])
     run_sql("UPDATE django_pgqueue_job SET available_at = available_at - interval '12 min' WHERE queue_name = 'slow'")
     assert worker.process.poll() is None
     yield session

@@ -40,8 +40,8 @@ def test_list_is_filtered_and_newest_first(pgqueue):
     assert everything.index("worker_tasks.fail") < everything.index("tests.support.app.tasks.nothing")
     assert "attempt 1 of 1: ValueError: broken" in everything
     assert [job["last_error"] for job in failed] == ["ValueError: broken"]
-    assert [job["id"] for job in email] == [int(second.id)]
-    assert [job["id"] for job in adds] == [int(first.id)]
+    assert [job["id"] for job in email] == [second.job_id]
+    assert [job["id"] for job in adds] == [first.job_id]
 
 
 def test_list_shows_timestamp_relevant_to_status(pgqueue):
@@ -51,17 +51,17 @@ def test_list_shows_timestamp_relevant_to_status(pgqueue):
     running = enqueue()
     claim_one()
     pending = enqueue()
-    Job.objects.filter(pk=done.id).update(last_error="ValueError: at first")
+    Job.objects.filter(pk=done.job_id).update(last_error="ValueError: at first")
 
     lines = {int(line.split()[0]): line for line in pgqueue("list").splitlines()}
 
     for job_id, word, column in (
-        (int(done.id), "done      at", "finished_at"),
+        (done.job_id, "done      at", "finished_at"),
         (running, "running   since", "claimed_at"),
         (pending, "pending   due", "available_at"),
     ):
         assert f"{word:<15} {timezone.localtime(row(job_id, column)[0]):%Y-%m-%d %H:%M:%S%z}" in lines[job_id]
-    assert "at first" not in lines[int(done.id)]
+    assert "at first" not in lines[done.job_id]
 
 
 def test_list_reports_truncated_or_empty_result(capsys):
@@ -132,7 +132,7 @@ def test_stored_control_characters_are_escaped(pgqueue, control):
 
 
 def test_requeue_by_id(pgqueue):
-    job_id = fail.enqueue("broken").id
+    job_id = fail.enqueue("broken").job_id
     run_jobs()
 
     assert pgqueue("requeue", job_id).strip() == "1 requeued"
@@ -277,7 +277,7 @@ def test_prune_rejects_invalid_arguments(pgqueue, arguments):
 
 
 def test_list_shows_and_searches_arguments(pgqueue):
-    wanted = add.enqueue(123, 4).id
+    wanted = add.enqueue(123, 4).job_id
     add.enqueue(4, 123)
     add.enqueue(5, 6)
 

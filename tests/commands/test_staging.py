@@ -39,7 +39,7 @@ def database():
     keyed.enqueue(2, 2)
     ordered = [tasks.add.using(order_key="o").enqueue(number, 0) for number in range(2)]
     tasks.add.using(depends_on=ordered).enqueue(3, 3)
-    Job.objects.filter(pk=tasks.add.enqueue(4, 4).id).hold()
+    Job.objects.filter(pk=tasks.add.enqueue(4, 4).job_id).hold()
     Schedule.for_task(tasks.add, "nightly", "0 3 * * *", args=[1, 2]).save()
     return connection.settings_dict["NAME"]
 

@@ -63,7 +63,7 @@ def test_commands_refuse_a_unix_time(pgqueue, words):
 
 
 def test_the_admin_refuses_a_unix_time(admin):
-    job = Job.objects.get(pk=add.enqueue(1, 2).id)
+    job = Job.objects.get(pk=add.enqueue(1, 2).job_id)
 
     response = run_action(admin, "reschedule", job, when=str(NOW), confirmed="yes")
 

@@ -76,7 +76,7 @@ def test_the_form_explains_a_refusal(admin, action, data, message):
 
 @pytest.mark.parametrize("select_across", ["0", "1"])
 def test_a_refused_bulk_action_keeps_the_input_and_the_selection(admin, select_across):
-    job = Job(pk=unique.using(run_after="30m", expires="1h").enqueue(7).id)
+    job = Job(pk=unique.using(run_after="30m", expires="1h").enqueue(7).job_id)
 
     page = run_action(admin, "reschedule", job, when="2h", select_across=select_across, confirmed="yes")
 

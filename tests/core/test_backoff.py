@@ -152,10 +152,10 @@ def calls(monkeypatch):
 
 
 def delay_after_attempt(result):
-    make_due(int(result.id))
+    make_due(result.job_id)
     before = timezone.now()
     run_jobs()
-    return pytest.approx((Job.objects.get(pk=result.id).available_at - before).total_seconds(), abs=40)
+    return pytest.approx((Job.objects.get(pk=result.job_id).available_at - before).total_seconds(), abs=40)
 
 
 @pytest.mark.django_db

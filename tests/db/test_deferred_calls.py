@@ -52,7 +52,7 @@ def running():
 @pytest.mark.parametrize("action", ["succeed", "fail", "cancel", "delete"])
 def test_the_last_call_is_enqueued_when_the_job_ends(running, action):
     results = [price.enqueue(version) for version in (2, 3)]
-    assert {(int(result.id), result.created) for result in results} == {(running.job_id, False)}
+    assert {(result.job_id, result.created) for result in results} == {(running.job_id, False)}
     assert Job.objects.count() == 1
 
     if action in ("cancel", "delete"):
@@ -187,7 +187,7 @@ def test_a_job_renews_and_ends_while_the_caller_has_not_committed(running):
 
 
 def test_a_caller_that_loses_the_race_with_a_claim_does_not_keep_the_row_locked():
-    job_id = int(price.enqueue(1).id)
+    job_id = price.enqueue(1).job_id
     with database_alias("worker") as worker:
         jobs, worker_pid = Job.objects.db_manager("worker"), pid_of(worker)
         worker.inc_thread_sharing()

@@ -73,7 +73,7 @@ def fill_tables(fan, size):
     fill(connection, "pending", size + 1)
     run_sql(FAN_SQL.format(columns=FANS[fan]), {"size": size})
     run_sql("ANALYZE django_pgqueue_job, django_pgqueue_jobdependency")
-    dependents = [int(nothing.using(depends_on=[job_id]).enqueue().id) for job_id in needed]
+    dependents = [nothing.using(depends_on=[job_id]).enqueue().job_id for job_id in needed]
     Job.objects.filter(pk__in=needed + unrelated).update(status="done", created_at=ago(900), finished_at=ago(900))
     return needed, unrelated, dependents
 

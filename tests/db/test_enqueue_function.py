@@ -52,7 +52,7 @@ def test_the_row_is_the_one_that_python_writes(options):
             "DELETE FROM django_pgqueue_job AS j WHERE id = %s RETURNING to_jsonb(j) - %s::text[]", [job_id, ignored]
         )
 
-    expected = pop(int(tasks.mirror.using(**options).enqueue(1, a="é").id))
+    expected = pop(tasks.mirror.using(**options).enqueue(1, a="é").job_id)
 
     assert pop(enqueue(args=[1], kwargs={"a": "é"}, **options)) == expected
 
@@ -96,7 +96,7 @@ def test_invalid_input_is_named(name, values):
 
 
 def test_a_live_job_keeps_its_key_unless_it_has_expired():
-    holder = int(tasks.mirror.using(job_key="k", expires="1h").enqueue().id)
+    holder = tasks.mirror.using(job_key="k", expires="1h").enqueue().job_id
     assert enqueue(job_key="k") == holder
 
     Job.objects.update(expires_at=timezone.now() - timedelta(1))

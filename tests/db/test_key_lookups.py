@@ -61,7 +61,7 @@ def holder(request):
         run_sql("ANALYZE django_pgqueue_job")
     Job.objects.filter(job_key="order:0").cancel()
     fill(BACKLOG, "pending", "order:%s")
-    return int(unique.enqueue(0).id)
+    return unique.enqueue(0).job_id
 
 
 def rows_read_by(action):

@@ -40,7 +40,7 @@ def test_job_runs_in_the_trace_of_the_enqueueing_request(project, monkeypatch, t
     assert [span.parent.span_id for span in (enqueue, run, query)] == [
         span.context.span_id for span in (request, enqueue, run)
     ]
-    assert run.attributes["messaging.message.id"] == ran.id
+    assert run.attributes["messaging.message.id"] == ran.job_id
 
 
 def test_every_way_to_enqueue_carries_the_trace(project):
@@ -126,7 +126,7 @@ def test_task_in_a_worker_sees_the_trace_of_its_request(project, start_worker):
 
     start_worker("--burst", TRACE="1").wait()
 
-    found = {row(int(job.id), "return_value") for job in jobs}
+    found = {row(job.job_id, "return_value") for job in jobs}
     assert found == {(trace.format_trace_id(request.get_span_context().trace_id),)}
 
 

@@ -36,7 +36,7 @@ class Case(NamedTuple):
     plan: list
 
     def enqueue(self, **options):
-        return int(self.task.using(**options).enqueue([list(item) for item in self.items], *self.plan).id)
+        return self.task.using(**options).enqueue([list(item) for item in self.items], *self.plan).job_id
 
     def call_in_plain_django(self):
         items = [item._replace(path=f"{item.path}-plain", stalls=False, seconds=0) for item in self.items]

@@ -108,7 +108,7 @@ def test_a_process_is_killed_at_each_point(start_worker, server, admin):
     points = ("before", "begun", "pay", "confirm", "after")
     with blocked_before_confirmation() as lock:
         jobs = {
-            (point, unknown): int(pay.enqueue(server.url, f"{point}:{unknown}", unknown).id)
+            (point, unknown): pay.enqueue(server.url, f"{point}:{unknown}", unknown).job_id
             for point in points
             for unknown in POLICIES
         }

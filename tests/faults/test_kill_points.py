@@ -49,7 +49,7 @@ def test_killed_during_the_claim(start_worker):
         expire_leases()
         start_worker(**RECOVERING)
         wait_for_status(job.id, "done")
-    assert row(int(job.id), "attempts", "claim_version") == (2, 3)
+    assert row(job.job_id, "attempts", "claim_version") == (2, 3)
     assert (count_effects("effect"), outcomes()) == (1, ["lost"])
 
 
@@ -65,7 +65,7 @@ def test_child_killed_during_the_claim_costs_no_attempt(start_worker):
         lock.release()
 
         wait_for_status(job.id, "done")
-    assert row(int(job.id), "attempts", "claim_version") == (1, 3)
+    assert row(job.job_id, "attempts", "claim_version") == (1, 3)
     assert (count_effects("effect"), outcomes()) == (1, [])
 
 
@@ -89,8 +89,8 @@ def test_killed_during_a_finalize_and_claim_transaction(start_worker):
         start_worker(**RECOVERING)
         wait_for_status(job.id, "done")
         wait_for_status(first.id, "done")
-    assert row(int(first.id), "attempts", "claim_version") == (1, 1)
-    assert row(int(job.id), "attempts", "claim_version") == (2, 3)
+    assert row(first.job_id, "attempts", "claim_version") == (1, 1)
+    assert row(job.job_id, "attempts", "claim_version") == (2, 3)
     assert (count_effects("first"), count_effects("effect")) == (1, 1)
 
 
@@ -106,7 +106,7 @@ def test_killed_after_the_claim_and_before_the_task_starts(start_worker):
     expire_leases()
     start_worker(**RECOVERING)
     wait_for_status(job.id, "done")
-    assert row(int(job.id), "attempts", "claim_version") == (2, 3)
+    assert row(job.job_id, "attempts", "claim_version") == (2, 3)
     assert (count_effects("effect"), outcomes()) == (1, ["lost"])
 
 
@@ -122,8 +122,8 @@ def test_killed_after_the_effect_and_before_finalizing(start_worker):
 
     expire_leases()
     start_worker(**RECOVERING)
-    wait_for_status(job.id, "done")
-    assert row(int(job.id), "attempts", "claim_version") == (2, 3)
+    wait_for_status(job.job_id, "done")
+    assert row(job.job_id, "attempts", "claim_version") == (2, 3)
     assert (count_effects("effect"), outcomes()) == (2, ["lost"])
 
 
@@ -139,8 +139,8 @@ def test_killed_after_the_effect_of_an_atomic_task_and_before_its_commit(start_w
 
     expire_leases()
     start_worker(**RECOVERING)
-    wait_for_status(job.id, "done")
-    assert row(int(job.id), "attempts", "claim_version") == (2, 3)
+    wait_for_status(job.job_id, "done")
+    assert row(job.job_id, "attempts", "claim_version") == (2, 3)
     assert (count_effects("effect"), outcomes()) == (1, ["lost"])
 
 
@@ -158,7 +158,7 @@ def test_child_killed_while_finalizing_still_finalizes(start_worker):
         lock.release()
 
         wait_for_status(job.id, "done")
-    assert row(int(job.id), "attempts", "claim_version") == (1, 1)
+    assert row(job.job_id, "attempts", "claim_version") == (1, 1)
     assert (count_effects("effect"), outcomes()) == (1, [])
 
 
@@ -178,7 +178,7 @@ def test_killed_after_finalizing_and_before_the_reply(start_worker, is_atomic):
         start_worker(**RECOVERING).wait_ready()
         after = leave_mark.enqueue("after")
         wait_for_status(after.id, "done")
-    assert row(int(job.id), "status", "attempts", "claim_version") == ("done", 1, 1)
+    assert row(job.job_id, "status", "attempts", "claim_version") == ("done", 1, 1)
     assert (count_effects("effect"), outcomes()) == (1, [])
     assert Job.objects.count() == 2
 

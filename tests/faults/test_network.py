@@ -36,7 +36,7 @@ class TestUnknownOutcomes:
         child = worker.child_pid
         lost = proxy.drop_commit_reply(CLAIM)
 
-        job_id = int(leave_mark.enqueue("claimed in doubt").id)
+        job_id = leave_mark.enqueue("claimed in doubt").job_id
 
         lost.wait(PATIENCE_SECONDS)
         wait_for_status(job_id, "done")
@@ -49,7 +49,7 @@ class TestUnknownOutcomes:
 
     def test_success_is_written_once(self, proxy, start_behind):
         with barrier(61) as lock:
-            job_id = int(mark_and_wait_for.enqueue("finalized in doubt", 61).id)
+            job_id = mark_and_wait_for.enqueue("finalized in doubt", 61).job_id
             worker = start_behind()
             wait_until(Mark.objects.exists, "the task")
             lost = proxy.drop_commit_reply("'done'")
@@ -69,7 +69,7 @@ class TestUnknownOutcomes:
         worker = start_behind()
         lost = proxy.drop_commit_reply("INSERT INTO django_pgqueue_jobattempt")
 
-        job_id = int(fail_once_and_wait.enqueue("retried in doubt").id)
+        job_id = fail_once_and_wait.enqueue("retried in doubt").job_id
 
         lost.wait(PATIENCE_SECONDS)
         wait_for_status(job_id, "done")
@@ -81,7 +81,7 @@ class TestUnknownOutcomes:
 
     def test_a_renewal_is_sent_again(self, proxy, start_behind):
         with barrier(62) as lock:
-            job_id = int(mark_and_wait_for.enqueue("renewed in doubt", 62).id)
+            job_id = mark_and_wait_for.enqueue("renewed in doubt", 62).job_id
             worker = start_behind(**OFTEN)
             wait_until(Mark.objects.exists, "the task")
 
@@ -153,7 +153,7 @@ class TestHalfOpen:
         child = worker.child_pid
         lost = proxy.drop_commit_reply(CLAIM, silently=True)
 
-        job_id = int(leave_mark.enqueue("swallowed").id)
+        job_id = leave_mark.enqueue("swallowed").job_id
 
         lost.wait(PATIENCE_SECONDS)
         wait_for_status(job_id, "done")

@@ -164,7 +164,7 @@ def test_claim_that_commits_after_its_child_died_is_released(start_worker):
     with gate_at_commit("running") as gate:
         worker = start_worker("--concurrency", "1", LEASE_SECONDS="600").wait_ready()
         dead = worker.child_pid
-        job_id = int(nothing.enqueue().id)
+        job_id = nothing.enqueue().job_id
         gate.wait_for_arrival()
         worker.signal_child(signal.SIGKILL)
         wait_until(lambda: worker.child_pid != dead, "another child")  # the first recovery pass is over
@@ -227,8 +227,8 @@ def test_key_freed_between_the_insert_and_the_lookup_is_taken():
         run_sql("DROP TRIGGER pgqueue_gate ON django_pgqueue_job")
         run_sql("DROP FUNCTION pgqueue_gate()")
 
-    assert second.created and second.id != first.id
-    assert row(int(second.id), "status", "job_key") == ("pending", "k")
+    assert second.created and second.job_id != first.job_id
+    assert row(second.job_id, "status", "job_key") == ("pending", "k")
 
 
 def test_key_taken_since_the_snapshot_is_an_error_above_read_committed():

@@ -213,7 +213,7 @@ def test_messages_arrive_in_order_despite_broker_and_worker_crashes(rabbit, arri
     wait_until(lambda: Pause.objects.exists() and not Job.objects.filter(status="running").exists(), "the outage")
     attempts = JobAttempt.objects.count()
     probes = simulate_hour_of_outage()
-    wait_for_status(leave_mark.enqueue("another queue").id, "done")
+    wait_for_status(leave_mark.enqueue("another queue").job_id, "done")
     checks = {check.name: check for check in health.run_checks(health.Scope.for_backend(task_backends["default"]))}
     assert JobAttempt.objects.count() == attempts
     rabbit.start()

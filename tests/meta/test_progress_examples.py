@@ -31,7 +31,7 @@ class TestProgress:
             patch.setattr(shop.payments, "send_gift", lambda order_id: shop.payments.gifts.append(7 // (order_id == 7)))
             run_jobs()
 
-        make_due(int(result.id))
+        make_due(result.job_id)
         [retried] = run_jobs()
 
         assert (shop.payments.gifts, retried.attempts, retried.metadata) == ([7, 8, 9], 2, {"sent": 3})

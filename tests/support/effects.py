@@ -30,7 +30,7 @@ def run_attempt(action, task=tasks.act):
     """Run one attempt of a new job that calls *action*. Return the job ID and the outcome."""
     name = f"effect {id(action)}"
     tasks.ACTS[name] = action
-    job_id = int(task.enqueue(name).id)
+    job_id = task.enqueue(name).job_id
     outcome = attempt.run(claim_one(), 0).outcome
     Job.objects.settle([outcome])
     return job_id, outcome

@@ -105,7 +105,7 @@ def test_the_newest_matching_job_is_returned():
 def test_finished_jobs_count_but_cancelled_and_rolled_back_ones_do_not():
     tasks.echo.enqueue("done")
     run_jobs()
-    Job.objects.get(pk=tasks.echo.enqueue("cancelled").id).cancel()
+    Job.objects.get(pk=tasks.echo.enqueue("cancelled").job_id).cancel()
     with transaction.atomic():
         tasks.echo.enqueue("rolled back")
         transaction.set_rollback(True)
@@ -140,7 +140,7 @@ def test_an_assertion_that_could_never_fail_is_refused(call, message):
 
 def test_failures_list_the_jobs():
     assert failure(assert_enqueued, tasks.add) == [f"{TASKS}.add() was not enqueued. No job was."]
-    other, near = tasks.send_receipt.enqueue(ID).id, tasks.add.enqueue(1, b=2).id
+    other, near = tasks.send_receipt.enqueue(ID).job_id, tasks.add.enqueue(1, b=2).job_id
     near_line = f"  {TASKS}.add(1, b=2): job {near}, pending, queue 'default', priority 0"
 
     assert failure(assert_enqueued, tasks.add, a=3) == [

@@ -129,7 +129,7 @@ def test_an_ordered_group_waits_for_a_retry():
 
 
 def test_a_held_job_stays_held_while_its_delay_passes():
-    job = Job.objects.get(pk=tasks.echo.using(run_after=HOUR).enqueue("held").id)
+    job = Job.objects.get(pk=tasks.echo.using(run_after=HOUR).enqueue("held").job_id)
     job.hold()
 
     assert advance_time(DAY) == []

@@ -57,11 +57,11 @@ def test_a_fan_in_starts_after_its_last_dependency(start_worker):
         quick, slow = leave_mark.enqueue("quick"), mark_and_wait_for.enqueue("slow", 81)
         total = leave_mark.using(depends_on=[quick, slow]).enqueue("total")
         start_worker()
-        wait_for_status(quick.id, "done")
+        wait_for_status(quick.job_id, "done")
         wait_for_mark("slow")
-        assert row(int(total.id), "status") == ("blocked",)
+        assert row(total.job_id, "status") == ("blocked",)
 
         lock.release()
 
-    wait_for_status(total.id, "done")
-    assert row(int(total.id), "started_at") >= row(int(slow.id), "finished_at")
+    wait_for_status(total.job_id, "done")
+    assert row(total.job_id, "started_at") >= row(slow.job_id, "finished_at")

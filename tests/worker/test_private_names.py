@@ -43,7 +43,7 @@ def test_a_worker_refuses_to_start_and_touches_no_job(monkeypatch, package, owne
         call_command("runworker", "--burst")
 
     assert refusal.match(f"with {package} {version(package)}: .*'{name}'.*earlier version of {package}")
-    assert row(int(job.id), "status", "claim_version") == ("pending", 0)
+    assert row(job.job_id, "status", "claim_version") == ("pending", 0)
 
 
 @pytest.mark.django_db(transaction=True)

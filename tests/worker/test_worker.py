@@ -91,7 +91,7 @@ class TestRunning:
 
     def test_burst_waits_for_a_locked_due_job(self, start_worker):
         """Nothing to claim is not the same as an empty queue."""
-        job_id = int(leave_mark.enqueue("held").id)
+        job_id = leave_mark.enqueue("held").job_id
         with second_connection() as other, other.cursor() as cursor:
             cursor.execute("BEGIN")
             cursor.execute("SELECT 1 FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [job_id])
@@ -114,7 +114,7 @@ class TestRunning:
         assert start_worker("--burst").wait() == 0
 
         assert Mark.objects.count() == 11
-        assert row(int(future.id), "status", "attempts") == ("pending", 0)
+        assert row(future.job_id, "status", "attempts") == ("pending", 0)
         assert set(Job.objects.exclude(pk=future.id).values_list("status", "attempts")) == {("done", 1)}
 
     def test_only_the_chosen_queues_are_served(self, start_worker):
@@ -163,7 +163,7 @@ class TestRunning:
     def test_worker_row_is_created_and_deleted(self, start_worker):
         """The worker's name is a prefix of its children's owner names, so operators can match the two."""
         worker = start_worker("--queue", "email").wait_ready()
-        job_id = int(leave_mark.using(queue_name="email").enqueue("named").id)
+        job_id = leave_mark.using(queue_name="email").enqueue("named").job_id
         wait_for_status(job_id, "done")
 
         [seen] = wait_until(lambda: list(Worker.objects.all()), "the worker's row")
@@ -185,12 +185,12 @@ class TestFailing:
         worker = start_worker("--burst", "--concurrency", "1")
 
         assert worker.wait() == 0
-        assert row(int(retried.id), "status", "attempts") == ("done", 2)
+        assert row(retried.job_id, "status", "attempts") == ("done", 2)
         assert re.search(r"WARNING .*fail_once.* failed on attempt 1 of 3", worker.log)
-        assert row(int(failed.id), "status", "attempts", "last_error") == ("failed", 1, "ValueError: no way out")
+        assert row(failed.job_id, "status", "attempts", "last_error") == ("failed", 1, "ValueError: no way out")
         assert re.search(r"ERROR .*failed permanently on attempt 1 of 1: ValueError: no way out", worker.log)
         assert "Traceback (most recent call last)" in worker.log
-        assert row(int(exits.id), "status") == ("failed",)
+        assert row(exits.job_id, "status") == ("failed",)
         assert "died" not in worker.log, "a task that exits ends its attempt, not its process"
         assert Mark.objects.filter(note="after them").exists()
 
@@ -199,8 +199,8 @@ class TestFailing:
 
         start_worker(POLL_SECONDS="600").wait_ready()
 
-        wait_for_status(int(result.id), "done")
-        assert row(int(result.id), "attempts") == (2,)
+        wait_for_status(result.job_id, "done")
+        assert row(result.job_id, "attempts") == (2,)
 
     def test_non_ascii_text_is_logged_in_the_c_locale(self, start_worker):
         text = "\N{FISH} שלום"
@@ -226,8 +226,8 @@ class TestStopping:
             lock.release()
 
             assert worker.wait() == 0
-        assert row(int(running.id), "status") == ("done",)
-        assert {row(int(job.id), "status", "attempts") for job in waiting} == {("pending", 0)}
+        assert row(running.job_id, "status") == ("done",)
+        assert {row(job.job_id, "status", "attempts") for job in waiting} == {("pending", 0)}
 
     @pytest.mark.guarantee("At-least-once execution")
     def test_jobs_outlasting_the_grace_period_are_released_and_refunded(self, start_worker):
@@ -240,7 +240,7 @@ class TestStopping:
             assert worker.stop() == 0
             assert not is_alive(worker.child_pid)
 
-        assert [row(int(job.id), "status", "attempts", "claim_version") for job in jobs] == [("pending", 0, 2)] * 2
+        assert [row(job.job_id, "status", "attempts", "claim_version") for job in jobs] == [("pending", 0, 2)] * 2
         assert list(JobAttempt.objects.values_list("outcome", "counted")) == [("released", False)] * 2
         assert worker.log.count("was interrupted and returned") == 2
 
@@ -254,14 +254,14 @@ class TestCrashes:
         wait_for_mark("poison")
         others = [leave_mark.enqueue(f"beside {number}") for number in range(20)]
 
-        wait_until(lambda: row(int(poison.id), "status", "attempts") == ("pending", 1), "the first death")
-        make_due(int(poison.id))
-        wait_for_status(int(poison.id), "failed")
+        wait_until(lambda: row(poison.job_id, "status", "attempts") == ("pending", 1), "the first death")
+        make_due(poison.job_id)
+        wait_for_status(poison.job_id, "failed")
 
         wait_for_mark("beside 19")
         wait_until(lambda: Job.objects.filter(status="done").count() == 20, "the others")
-        assert {row(int(job.id), "attempts") for job in others} == {(1,)}
-        attempts = JobAttempt.objects.filter(job_id=int(poison.id))
+        assert {row(job.job_id, "attempts") for job in others} == {(1,)}
+        attempts = JobAttempt.objects.filter(job_id=poison.job_id)
         assert {(a.outcome, a.counted, a.error_class) for a in attempts} == {
             ("crashed", True, "django_pgqueue.exceptions.WorkerCrashed")
         }
@@ -273,13 +273,13 @@ class TestCrashes:
             first = start_worker().wait_ready()
             wait_for_mark("power cut")
             first.kill_all()
-        expire_lease(int(result.id))
+        expire_lease(result.job_id)
 
         second = start_worker(**RECOVERING)
         second.wait_for_log("Recovered 1 job")
 
-        wait_for_status(int(result.id), "done")
-        assert row(int(result.id), "attempts") == (2,)
+        wait_for_status(result.job_id, "done")
+        assert row(result.job_id, "attempts") == (2,)
         assert Mark.objects.filter(note="power cut").count() == 2
         [lost] = JobAttempt.objects.all()
         assert (lost.outcome, lost.error_class) == ("lost", "django_pgqueue.exceptions.ClaimExpired")
@@ -290,13 +290,13 @@ class TestCrashes:
             result = mark_and_wait_for.enqueue("long", 15)
             workers = [start_worker(**RECOVERING).wait_ready() for _ in range(2)]
             wait_for_mark("long")
-            leases = {row(int(result.id), "lease_until")}
-            wait_until(lambda: leases.add(row(int(result.id), "lease_until")) or len(leases) > 8, "eight renewals")
+            leases = {row(result.job_id, "lease_until")}
+            wait_until(lambda: leases.add(row(result.job_id, "lease_until")) or len(leases) > 8, "eight renewals")
 
             lock.release()
-            wait_for_status(int(result.id), "done")
+            wait_for_status(result.job_id, "done")
 
-        assert row(int(result.id), "attempts", "claim_version") == (1, 1)
+        assert row(result.job_id, "attempts", "claim_version") == (1, 1)
         assert Mark.objects.filter(note="long").count() == 1
         assert all("Recovered" not in worker.log for worker in workers)
 
@@ -341,12 +341,12 @@ class TestCancelling:
             # The barrier is still held.
             wait_until(lambda: waiting_for(18) == 1, "the cancelled task to end")
             lock.release()
-            wait_for_status(int(beside.id), "done")
+            wait_for_status(beside.job_id, "done")
             assert worker.stop() == 0
         assert "is lost" not in worker.log
-        assert row(int(unwanted.id), "status", "claim_version") == ("cancelled", 2)
+        assert row(unwanted.job_id, "status", "claim_version") == ("cancelled", 2)
         [attempt] = JobAttempt.objects.all()
-        assert (attempt.job_id, attempt.outcome) == (int(unwanted.id), "cancelled")
+        assert (attempt.job_id, attempt.outcome) == (unwanted.job_id, "cancelled")
 
 
 class TestDatabase:
@@ -383,9 +383,9 @@ class TestDatabase:
                 )
 
             lock.release()
-            wait_for_status(int(result.id), "done")
+            wait_for_status(result.job_id, "done")
 
-        assert row(int(result.id), "attempts", "claim_version") == (1, 1)
+        assert row(result.job_id, "attempts", "claim_version") == (1, 1)
         assert Mark.objects.filter(note="in flight").count() == 1
         assert worker.stop() == 0
 
@@ -417,7 +417,7 @@ class TestDatabase:
     def test_old_done_jobs_are_deleted_and_the_others_stay(self, start_worker):
         done = enqueue()
         Job.objects.settle([Succeeded(claim_of(claim_one()))])
-        kept = [int(fail.enqueue("kept").id), enqueue(priority=-100, queue_name="unserved")]
+        kept = [fail.enqueue("kept").job_id, enqueue(priority=-100, queue_name="unserved")]
         with connections["default"].cursor() as cursor:
             cursor.execute("UPDATE django_pgqueue_job SET finished_at = finished_at - interval '8 days'")
             cursor.execute("UPDATE django_pgqueue_job SET created_at = created_at - interval '9 days'")

@@ -29,7 +29,7 @@ def test_a_scheduled_job_waits_for_its_ordered_group():
         by_hand = Schedule.objects.get(name="import").run_now()
         assert not by_hand.is_new  # the job of the last tick hasn't finished
 
-    assert [run_next(), run_next()] == [int(running.id), scheduled]
+    assert [run_next(), run_next()] == [running.job_id, scheduled]
 
 
 def test_a_tick_is_skipped_while_another_job_has_the_job_key():
@@ -47,7 +47,7 @@ def test_a_tick_is_skipped_while_another_job_has_the_job_key():
 
     assert (progress("receipt").last_job_id, progress("receipt").skipped_for) == (None, "overlap")
     assert progress("other").last_job_id == jobs().last().pk
-    assert Schedule.objects.get(name="receipt").run_now()[::2] == (int(found.id), False)
+    assert Schedule.objects.get(name="receipt").run_now()[::2] == (found.job_id, False)
     assert jobs().count() == 2
 
 

@@ -26,4 +26,4 @@ def enqueue_action(action, kind=act_sync):
     """Enqueue a job of the task *kind* that calls *action*, and return its id."""
     name = f"act {random.random()}"
     ACTS[name] = action
-    return int(kind.enqueue(name).id)
+    return kind.enqueue(name).job_id

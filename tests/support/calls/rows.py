@@ -153,7 +153,7 @@ def _create_jobs():
         results[name] = task.enqueue(*args, note="old")
         if status not in ("pending", "blocked"):
             columns = _columns(status, lease=-HOUR if task_name == "remind" else HOUR)
-            Job.objects.filter(pk=results[name].id).update(status=status, **columns)
+            Job.objects.filter(pk=results[name].job_id).update(status=status, **columns)
     Job.objects.claim("nobody", queue_names=["empty"])  # This runs the dependency checks.
 
 

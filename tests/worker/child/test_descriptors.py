@@ -15,4 +15,4 @@ def test_a_program_inherits_only_the_standard_streams(start_worker, flags):
 
     assert start_worker("--burst", *flags, kind=FreshWorker).wait() == 0
 
-    assert row(int(result.id), "return_value") == ([0, 1, 2],)
+    assert row(result.job_id, "return_value") == ([0, 1, 2],)

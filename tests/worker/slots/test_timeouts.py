@@ -37,7 +37,7 @@ pytestmark = pytest.mark.django_db(transaction=True)
 
 
 def attempts_of(result):
-    return list(JobAttempt.objects.filter(job_id=int(result.id)).order_by("attempt").values_list("outcome", "counted"))
+    return list(JobAttempt.objects.filter(job_id=result.job_id).order_by("attempt").values_list("outcome", "counted"))
 
 
 class TestTimeout:
@@ -56,7 +56,7 @@ class TestTimeout:
         worker = start_worker("--concurrency", "2").wait_ready()
 
         for long in enqueued:
-            wait_for_status(long.id, "failed")
+            wait_for_status(long.job_id, "failed")
         leave_mark.enqueue("next")
         wait_for_mark("next")
 
@@ -68,7 +68,7 @@ class TestTimeout:
             assert [error.exception_class for error in long.errors] == [TaskTimeout] * 2
             assert "timeout of 1 s" in long.errors[0].traceback
             assert f"in {task.name}" in long.errors[0].traceback, "it shows where the time was spent"
-            assert row(int(long.id), "last_error") == ("TaskTimeout: The task ran for longer than its timeout of 1 s.",)
+            assert row(long.job_id, "last_error") == ("TaskTimeout: The task ran for longer than its timeout of 1 s.",)
         children = len(re.findall(r"Child \d+ is ready", worker.log))
         assert (children == 1) == are_async, "a sync task may have kept a lock, so another child takes over"
 
@@ -98,7 +98,7 @@ class TestTimeout:
 
         assert Mark.objects.filter(note="stuck").count() == 1
         assert attempts_of(stuck) == [("timeout", True)]
-        assert row(int(neighbour.id), "attempts") == (1,), "finished first, or given back"
+        assert row(neighbour.job_id, "attempts") == (1,), "finished first, or given back"
         assert f"{tasks.__file__}" in worker.log, "it shows where the task was"
 
     @pytest.mark.parametrize("names", ["directly in_a_pool in_its_thread in_a_library", "in_the_loop"])
@@ -120,7 +120,7 @@ class TestTimeout:
         stuck = tasks.wait_in_c.enqueue("stuck", 6000)
         worker = start_worker("--concurrency", "1", "--grace", "2", LEASE_SECONDS="600").wait_ready()
 
-        wait_for_status(stuck.id, "failed")
+        wait_for_status(stuck.job_id, "failed")
         leave_mark.enqueue("next")
         wait_for_mark("next")
 
@@ -141,7 +141,7 @@ class TestInterruption:
         leave_mark.enqueue("next")
         wait_for_mark("next")
         assert worker.stop() == 0
-        assert row(int(unwanted.id), "status", "attempts") == ("cancelled", 1)
+        assert row(unwanted.job_id, "status", "attempts") == ("cancelled", 1)
         unwanted.refresh()
         assert [error.exception_class for error in unwanted.errors] == [TaskCancelled]
 
@@ -150,13 +150,13 @@ class TestInterruption:
         worker = start_worker("--concurrency", "1", **OFTEN).wait_ready()
         wait_for_mark("robbed")
 
-        take_over(int(result.id))
+        take_over(result.job_id)
 
         wait_for_mark("robbed: ClaimLost")
         leave_mark.enqueue("next")
         wait_for_mark("next")
         assert worker.stop() == 0
-        assert row(int(result.id), "status", "claim_version", "claimed_by") == ("running", 7, "another worker")
+        assert row(result.job_id, "status", "claim_version", "claimed_by") == ("running", 7, "another worker")
 
     def test_end_of_grace_period_interrupts_a_sync_task_and_refunds_its_attempt(self, start_worker):
         result = tasks.loop_until_interrupted.enqueue("long")
@@ -166,7 +166,7 @@ class TestInterruption:
         assert worker.stop() == 0
 
         assert Mark.objects.filter(note="long: Interrupted").count() == 1
-        assert row(int(result.id), "status", "attempts", "lease_until") == ("pending", 0, None)
+        assert row(result.job_id, "status", "attempts", "lease_until") == ("pending", 0, None)
         assert attempts_of(result) == [("released", False)]
 
 
@@ -190,7 +190,7 @@ class TestLocks:
             wait_for_status(job.id, "done")
 
         assert worker.stop() == 0
-        assert row(int(holder.id), "attempts", "claim_version") == (1, 1)
+        assert row(holder.job_id, "attempts", "claim_version") == (1, 1)
 
     def test_other_jobs_finish_and_those_blocked_on_the_lock_are_released(self, start_worker):
         worker = start_worker("--concurrency", "4", "--grace", "2", **OFTEN).wait_ready()
@@ -206,18 +206,18 @@ class TestLocks:
             cancel_running(interrupted.id)
             worker.wait_for_log(rf"Child {first} stopped claiming because .*; starting a replacement")
             for _ in range(4):
-                wait_for_status(use_shared_queue.enqueue("later").id, "done")
+                wait_for_status(use_shared_queue.enqueue("later").job_id, "done")
 
-            assert row(int(healthy.id), "status", "attempts") == ("running", 1)
+            assert row(healthy.job_id, "status", "attempts") == ("running", 1)
             assert "blocked on locks" not in worker.log
             lock.release()
         wait_for_status(healthy.id, "done")
         wait_for_status(stuck.id, "done")
 
         assert worker.stop() == 0
-        assert row(int(healthy.id), "attempts", "claim_version") == (1, 1)
+        assert row(healthy.job_id, "attempts", "claim_version") == (1, 1)
         assert attempts_of(stuck) == [("released", False)]
-        assert row(int(stuck.id), "attempts") == (1,)
+        assert row(stuck.job_id, "attempts") == (1,)
         assert Mark.objects.filter(note="later", made_by=str(first)).count() == 0
 
     @pytest.mark.slow
@@ -233,7 +233,7 @@ class TestLocks:
 
                 for job_id in tasks.time_out_once.enqueue_many([["late"]] * 8):
                     wait_for_status(job_id, "failed")
-            wait_for_status(leave_mark.enqueue("next").id, "done")
+            wait_for_status(leave_mark.enqueue("next").job_id, "done")
 
             assert len(worker.children()) == worker.log.count(" is ready") == most
         wait_for_mark("long ended", most)
@@ -259,7 +259,7 @@ class TestUnresponsiveProcesses:
         for job in jobs:
             wait_for_status(job.id, "done")
 
-        assert [row(int(job.id), "attempts", "claim_version") for job in jobs] == [(1, 1)] * 3
+        assert [row(job.job_id, "attempts", "claim_version") for job in jobs] == [(1, 1)] * 3
         assert Mark.objects.count() == 3
         assert worker.stop() == 0
         assert watching.stop() == 0
@@ -275,7 +275,7 @@ class TestUnresponsiveProcesses:
         wait_for_status(result.id, "done")
 
         assert worker.stop() == 0
-        assert row(int(result.id), "attempts") == (1,)
+        assert row(result.job_id, "attempts") == (1,)
         assert attempts_of(result) == [("released", False)]
 
     def test_suspended_child_loses_its_leases_and_its_late_writes_are_ignored(self, start_worker):
@@ -295,7 +295,7 @@ class TestUnresponsiveProcesses:
             leave_mark.enqueue("next")
             wait_for_mark("next")
 
-        assert row(int(result.id), "attempts", "status") == (2, "done")
+        assert row(result.job_id, "attempts", "status") == (2, "done")
         assert attempts_of(result) == [("lost", True)]
         assert first.stop() == second.stop() == 0
 
@@ -308,17 +308,17 @@ class TestUnresponsiveProcesses:
             wait_for_mark("slow")
             first.signal_all(signal.SIGSTOP)
             second = start_worker("--concurrency", "1", **RECOVERING).wait_ready()
-            expire_until_recovered(result.id)
+            expire_until_recovered(result.job_id)
             wait_for_mark("slow", 2)
             lock.release()
-            wait_for_status(result.id, "done")
+            wait_for_status(result.job_id, "done")
 
             first.signal_all(signal.SIGCONT)
-            first.wait_for_log(rf"claim of job {result.id} \(version 1\) is lost")
+            first.wait_for_log(rf"claim of job {result.job_id} \(version 1\) is lost")
             leave_mark.enqueue("next")
             wait_for_mark("next")
 
-        assert row(int(result.id), "attempts", "claim_version", "status") == (2, 3, "done")
+        assert row(result.job_id, "attempts", "claim_version", "status") == (2, 3, "done")
         assert Mark.objects.filter(note="slow").count() == 2
         assert first.stop() == second.stop() == 0
         assert not re.search("killing|killed", first.log, re.IGNORECASE)
@@ -351,5 +351,5 @@ def test_jobs_waiting_behind_a_stuck_one_are_released(start_worker):
     wait_until(lambda: Mark.objects.filter(note__startswith="other").count() == 20, "the others to run")
 
     wait_for_status(stuck.id, "failed")
-    assert {row(int(other.id), "attempts") for other in others} == {(1,)}
+    assert {row(other.job_id, "attempts") for other in others} == {(1,)}
     assert worker.stop() == 0

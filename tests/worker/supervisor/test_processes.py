@@ -96,7 +96,7 @@ def test_retiring_child_with_a_long_job_is_replaced_while_it_drains(start_worker
     """Otherwise nothing else would run until that job finished."""
     with barrier(36) as lock:
         worker = start_worker("--concurrency", "2", "--max-jobs", "3").wait_ready()
-        long = int(mark_and_wait_for.enqueue("long", 36).id)
+        long = mark_and_wait_for.enqueue("long", 36).job_id
         wait_for_marks("long", 1)
         leave_mark.enqueue_many([[f"short {number}"] for number in range(7)])
         wait_for_marks("short", 7)
