@@ -1,4 +1,4 @@
-"""Tasks that return a dictionary by primary key."""
+"""Tasks that return a dictionary by primary key, or the ID of their own result."""
 
 from decimal import Decimal
 
@@ -20,3 +20,13 @@ def atomic_prices():
 @task
 async def async_prices():
     return PRICES
+
+
+@task(takes_context=True)
+def export(context, user="ann"):
+    return context.task_result.id
+
+
+@task(takes_context=True, job_key="sync", if_exists="replace")
+def sync(context):
+    return context.task_result.id
