@@ -29,7 +29,7 @@ pytestmark = pytest.mark.django_db
         ("lazy", lazystr("text"), "text"),
         ("safe string", SafeString("<b>"), "<b>"),
         ("`bytes`", b"text", "text"),
-        ("`QueryDict`", QueryDict("a=1&a=2"), {"a": "2"}),
+        ("`QueryDict`", QueryDict("a=1&b=2"), {"a": "1", "b": "2"}),
     ],
 )
 def test_a_value_arrives_as_the_manual_says(term, value, arrives_as):

@@ -10,7 +10,7 @@ from django_pgqueue.models import Effect, Job
 from tests.support.app.models import Mark
 from tests.support.app.tasks import nothing
 from tests.support.documents import DOCS, blocks
-from tests.support.helpers import run_sql
+from tests.support.helpers import job_ids, run_sql
 
 pytestmark = pytest.mark.django_db
 
@@ -22,12 +22,12 @@ DEPENDENT = [*ANY, "UPDATE ON django_pgqueue_job", "SELECT, INSERT ON django_pgq
 keyed = nothing.using(job_key="key")
 KINDS = {
     "plain": (ANY, lambda first: nothing.enqueue().job_id),
-    "bulk": (ANY, lambda first: nothing.enqueue_many([[]])[0]),
+    "bulk": (ANY, lambda first: job_ids(nothing.enqueue_many([[]]))[0]),
     "ordered": (ANY, lambda first: nothing.using(order_key="order").enqueue().job_id),
     "delayed": (ANY, lambda first: nothing.using(run_after=first.enqueued_at, expires=60).enqueue().job_id),
     "dependent": (DEPENDENT, lambda first: nothing.using(depends_on=[first]).enqueue().job_id),
     "keep": (KEYED, lambda first: keyed.enqueue().job_id),
-    "keep bulk": (KEYED, lambda first: nothing.enqueue_many([[]], job_keys=["key"])[0]),
+    "keep bulk": (KEYED, lambda first: job_ids(nothing.enqueue_many([[]], job_keys=["key"]))[0]),
     "keep SQL": (
         KEYED,
         lambda first: run_sql("SELECT pgqueue_enqueue(%s, job_key => 'key')", [keyed.module_path])[0][0],
@@ -63,7 +63,7 @@ def test_the_documented_grants_are_enough(kind, holder):
         job_id = enqueue(first)
 
     is_expired = holder == "expired" and grants is KEYED
-    assert (str(job_id) != first.job_id) is (is_expired or grants in (ANY, DEPENDENT))
+    assert (job_id != first.job_id) is (is_expired or grants in (ANY, DEPENDENT))
     assert (Job.objects.get(pk=first.job_id).status == "cancelled") is is_expired
 
 

@@ -118,7 +118,7 @@ def test_an_expired_job_frees_its_key_without_a_worker(how, is_claimed):
 
     if how == "bulk":
         new, same, other = tasks.expiring.enqueue_many([[]] * 3, job_keys=["k", "k", "other"])
-        assert (same, other) == (new, kept.job_id)
+        assert (same, other) == (new, kept.id)
     else:
         new = tasks.expiring.using(job_key="k", if_exists=how).enqueue()
 

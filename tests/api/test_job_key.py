@@ -138,7 +138,7 @@ class TestOneKey:
 @pytest.mark.django_db
 class TestManyKeys:
     def test_duplicate_and_held_keys_return_existing_ids(self):
-        held = {f"key {number}": nothing.using(job_key=f"key {number}").enqueue().job_id for number in range(5)}
+        held = {f"key {number}": nothing.using(job_key=f"key {number}").enqueue().id for number in range(5)}
         keys = [f"key {number}" for number in range(90)] + [f"key {number}" for number in range(10, 20)]
 
         ids = nothing.enqueue_many([[]] * 100, job_keys=keys)
@@ -147,7 +147,7 @@ class TestManyKeys:
         assert len(ids) == 100
         assert ids[:5] == [held[key] for key in keys[:5]]
         assert ids[90:] == ids[10:20]
-        assert dict(zip(keys, ids, strict=True)) == dict(Job.objects.values_list("job_key", "id"))
+        assert dict(zip(keys, ids, strict=True)) == {job.job_key: job.result_id for job in Job.objects.all()}
 
     def test_first_call_wins_for_duplicate_key(self):
         [first, second] = add.enqueue_many([[1, 1], [2, 2]], job_keys=["k", "k"])
@@ -196,7 +196,7 @@ class TestTwoCallers:
 
         ids = waiting.result()
 
-        assert ids[1] == holder_id
+        assert ids[1] == Job.objects.get(pk=holder_id).result_id
         assert Job.objects.count() == 3
 
     @pytest.mark.system

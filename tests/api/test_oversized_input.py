@@ -18,7 +18,7 @@ SIZE = 4_000_000
 
 
 def consume(message_id):
-    with consume_once(message_id):
+    with consume_once(message_id, consumer="billing"):
         pass
 
 

@@ -157,7 +157,7 @@ def test_a_typed_value_is_a_literal_key():
     result = tasks.step.using(job_key=ID, order_key=Decimal("1.0")).enqueue()
 
     assert row(result.job_id, "job_key", "lane") == (str(ID), "order:1")
-    assert tasks.step.enqueue_many([[]], job_keys=[ID]) == [result.job_id]
+    assert tasks.step.enqueue_many([[]], job_keys=[ID]) == [result.id]
 
 
 @pytest.mark.parametrize("text", ["sNaN", "1E+9999", "1E-9999"])

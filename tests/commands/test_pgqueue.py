@@ -283,7 +283,7 @@ def test_list_shows_and_searches_arguments(pgqueue):
 
     [line] = pgqueue("list", "--search", "a:123").splitlines()
 
-    assert line.split()[0] == wanted
+    assert line.split()[0] == str(wanted)
     assert "tests.support.app.tasks.add(a=123, b=4) on default" in line
     assert len(json.loads(pgqueue("list", "--search", "123", "--search", "4", "--json"))) == 2
 

@@ -11,6 +11,7 @@ from django_pgqueue.models import Job
 from django_pgqueue.testing import run_jobs
 from tests.support.admin_pages import LIST, messages_of, page_of, run_action, text_of
 from tests.support.app.action_tasks import latest, refund, step, unique, variadic
+from tests.support.helpers import job_ids
 from tests.support.rows import locked
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("in_english")]
@@ -94,7 +95,7 @@ def test_a_refused_bulk_action_keeps_the_input_and_the_selection(admin, select_a
 def two_are_due_in_2099():
     step.enqueue("skipped")
     variadic.enqueue("due")
-    return variadic.using(run_after=datetime(2099, 1, 1, tzinfo=UTC)).enqueue_many([[1], [2]])
+    return job_ids(variadic.using(run_after=datetime(2099, 1, 1, tzinfo=UTC)).enqueue_many([[1], [2]]))
 
 
 @pytest.mark.parametrize(("flags", "verb"), [([], "were"), (["--dry-run"], "would be")])

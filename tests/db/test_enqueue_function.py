@@ -47,7 +47,7 @@ def test_the_row_is_the_one_that_python_writes(options):
     options = options and {**options, "run_after": timezone.now() + timedelta(1)}
 
     def pop(job_id):
-        ignored = ["id", "created_at", *([] if options else ["available_at"])]
+        ignored = ["id", "created_at", "result_secret", *([] if options else ["available_at"])]
         return run_sql(
             "DELETE FROM django_pgqueue_job AS j WHERE id = %s RETURNING to_jsonb(j) - %s::text[]", [job_id, ignored]
         )

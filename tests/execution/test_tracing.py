@@ -40,7 +40,7 @@ def test_job_runs_in_the_trace_of_the_enqueueing_request(project, monkeypatch, t
     assert [span.parent.span_id for span in (enqueue, run, query)] == [
         span.context.span_id for span in (request, enqueue, run)
     ]
-    assert run.attributes["messaging.message.id"] == ran.job_id
+    assert run.attributes["messaging.message.id"] == str(ran.job_id)
 
 
 def test_every_way_to_enqueue_carries_the_trace(project):

@@ -38,7 +38,7 @@ def test_block_is_rolled_back_for_a_duplicate():
 
     with transaction.atomic():
         for _ in range(2):
-            with consume_once("a") as is_new:
+            with consume_once("a", consumer="billing") as is_new:
                 answers.append(is_new)
                 Mark.objects.create(note="shipped")
                 transaction.on_commit(lambda: committed.append(True))
@@ -57,7 +57,11 @@ def test_after_an_error_the_message_is_new_again():
 
 
 def test_caught_database_error_is_not_treated_as_success():
-    with pytest.raises(transaction.TransactionManagementError), consume_once("a"), suppress(IntegrityError):
+    with (
+        pytest.raises(transaction.TransactionManagementError),
+        consume_once("a", consumer="billing"),
+        suppress(IntegrityError),
+    ):
         Mark.objects.create(note=None)
 
     assert not ConsumedMessage.objects.exists()
@@ -83,7 +87,7 @@ def test_concurrent_consumer_waits_for_the_first(is_rolled_back, second_result):
 
 def test_the_record_is_in_the_database_of_the_transaction():
     for _ in range(2):
-        with consume_once("a", using="other"):
+        with consume_once("a", consumer="billing", using="other"):
             Mark.objects.using("other").create(note="shipped")
 
     assert Mark.objects.using("other").count() == ConsumedMessage.objects.using("other").count() == 1

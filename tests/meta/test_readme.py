@@ -98,7 +98,7 @@ class TestOptions:
         first, _, other = define(OPTIONS["Keep each user's jobs in order"]).enqueue_many([[7], [7], [8]])
         shop.tasks.print = mock.Mock(side_effect=OSError)
 
-        assert {result.job_id for result in run_jobs()} == {first, other}
+        assert {result.id for result in run_jobs()} == {first, other}
 
     def test_three_jobs_per_user_can_start(self, define):
         define(OPTIONS["Run three jobs at a time per user"]).enqueue_many([[7]] * 4 + [[8]])

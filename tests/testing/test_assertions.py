@@ -99,7 +99,7 @@ def test_jobs_of_enqueue_many_and_of_djangos_decorator_match():
 def test_the_newest_matching_job_is_returned():
     ids = tasks.add.enqueue_many([[1, 1], [1, 2], [2, 2]])
 
-    assert assert_enqueued(tasks.add, 1).pk == ids[1]
+    assert assert_enqueued(tasks.add, 1).result_id == ids[1]
 
 
 def test_finished_jobs_count_but_cancelled_and_rolled_back_ones_do_not():
@@ -173,7 +173,7 @@ def test_capture_has_only_the_jobs_created_in_its_block():
             pass
     tasks.echo.enqueue("later")
 
-    assert [job.pk for job in jobs] == [job.pk for job in inner] == ids
+    assert [job.result_id for job in jobs] == [job.result_id for job in inner] == ids
     assert nothing == []
     assert jobs.assert_enqueued(tasks.add, b=4) == jobs[1]
     jobs.assert_not_enqueued(tasks.send_one_receipt)

@@ -12,7 +12,7 @@ def _count(context):
 @task(takes_context=True)
 def report(context):
     _count(context)
-    context.save_metadata()
+    context.save_metadata(at_once=True)
 
 
 @task(takes_context=True)
@@ -30,5 +30,5 @@ def report_atomically(context):
 def resume_atomically(context):
     if not context.metadata:
         context.metadata["step"] = 1
-        context.save_metadata()
+        context.save_metadata(at_once=True)
         raise ValueError("The first attempt fails.")

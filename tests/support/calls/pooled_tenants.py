@@ -39,5 +39,5 @@ class TenantMiddleware:
 
 def consume(count: int) -> None:
     for number in range(count):
-        with as_green(), consume_once(number):
+        with as_green(), consume_once(number, consumer="billing"):
             Mark.objects.create(note="consumed")

@@ -13,6 +13,7 @@ from django.utils import timezone
 
 from django_pgqueue import Quota
 from django_pgqueue.core.outcomes import Claim
+from django_pgqueue.core.result_ids import without_token
 from django_pgqueue.db.controls import paused_queues, paused_tasks
 from django_pgqueue.models import (
     ConsumedMessage,
@@ -60,7 +61,7 @@ class Rows:
         self.exist = connections[alias].vendor == "postgresql"
         self._instances = _create(alias) if self.exist else {}
         self._names = {(type(row), row.pk): name for name, row in self._instances.items()}
-        self._results = {name: remind.get_backend().get_result(self.id(name)) for name in JOBS if self.exist}
+        self._results = {name: remind.get_backend().get_result(self.result_id(name)) for name in JOBS if self.exist}
         self._models = list(apps.get_app_config("django_pgqueue").get_models())
 
     def __getitem__(self, name):
@@ -70,6 +71,9 @@ class Rows:
     def id(self, name):
         return self._instances[name].pk if self.exist else 1
 
+    def result_id(self, name):
+        return self._instances[name].result_id if self.exist else "1"
+
     def result(self, name):
         return copy(self._results[name])
 
@@ -77,7 +81,7 @@ class Rows:
         return Claim(self.id(name), self[name].claim_version)
 
     def name_of(self, job_id):
-        return self._names.get((Job, int(job_id)), "new job")
+        return self._names.get((Job, int(without_token(str(job_id)))), "new job")
 
     def read(self):
         return self._fetch(_read_sql([*WATCHED, LaneCall]))  # The last has the overrides.
