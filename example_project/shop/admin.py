@@ -4,15 +4,16 @@ from django.urls import reverse
 from django.utils.html import format_html
 from django.utils.safestring import SafeString
 
+from .jobs import find_job
 from .models import Order
 
 
 @admin.register(Order)
 class OrderAdmin(admin.ModelAdmin):
-    list_display = ("id", "name", "email", "item", "total", "created_at", "receipt")
+    list_display = ("id", "name", "email", "item", "total", "created_at", "receipt_sent_at")
     list_display_links = ("id", "name")
     search_fields = ("name", "email")
-    readonly_fields = ("receipt", "created_at")
+    readonly_fields = ("receipt_job", "receipt_sent_at", "created_at")
 
     def has_add_permission(self, request: HttpRequest) -> bool:
         return False  # Only the order form enqueues a receipt.
@@ -20,9 +21,9 @@ class OrderAdmin(admin.ModelAdmin):
     def view_on_site(self, order: Order) -> str:
         return reverse("order", args=[order.pk])
 
-    @admin.display(description="receipt")
-    def receipt(self, order: Order) -> SafeString | str:
-        if not order.receipt_id:
+    def receipt_job(self, order: Order) -> SafeString | str:
+        receipt = find_job(order.receipt_id).result
+        if receipt is None:
             return "-"
-        url = reverse("admin:django_pgqueue_job_change", args=[order.receipt_id])
-        return format_html('<a href="{}">Job {}</a>', url, order.receipt_id)
+        url = reverse("admin:django_pgqueue_job_change", args=[receipt.job_id])
+        return format_html('<a href="{}">Job {}</a>', url, receipt.job_id)

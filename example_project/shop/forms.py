@@ -1,5 +1,6 @@
 from decimal import Decimal
 from typing import Any
+from uuid import UUID, uuid4, uuid5
 
 from django import forms
 from django.conf import settings
@@ -19,7 +20,21 @@ MAX_IMPORT_ROWS = 10_000
 MAX_REPORTED_PROBLEMS = 10
 
 
-class OrderForm(forms.ModelForm):
+class SubmitOnceForm(forms.Form):
+    """A form whose repeated submissions, as from a double click, can be recognized."""
+
+    form_id = forms.UUIDField(initial=uuid4, required=False, widget=forms.HiddenInput)
+
+    def submission_key(self, values: object) -> UUID:
+        """
+        Return a key for a unique column. It repeats only if the same page sends the same *values* again.
+
+        The values are part of it because someone may go back to the page and enter others.
+        """
+        return uuid5(self.cleaned_data["form_id"] or uuid4(), repr(values))
+
+
+class OrderForm(SubmitOnceForm, forms.ModelForm):
     card = forms.ChoiceField(choices=CARDS, initial=GOOD_CARD, widget=forms.RadioSelect)
 
     class Meta:
@@ -50,7 +65,7 @@ class ImportedOrderForm(forms.ModelForm):
             raise forms.ValidationError(str(error)) from None
 
 
-class ImportForm(forms.Form):
+class ImportForm(SubmitOnceForm):
     """A file of orders. Every row is validated here, so that a file with a problem imports nothing."""
 
     file = forms.FileField(
@@ -65,7 +80,7 @@ class ImportForm(forms.Form):
         if file.size > MAX_IMPORT_MEGABYTES * 1024**2:
             raise forms.ValidationError(f"The file is larger than {MAX_IMPORT_MEGABYTES} MB. Split it.")
         try:
-            lines = list(read_rows(file.read(), IMPORT_COLUMNS))
+            lines = list(read_rows(file.read(), IMPORT_COLUMNS, amounts=["total"]))
         except Unreadable as error:
             raise forms.ValidationError(str(error)) from None
         if not 1 <= len(lines) <= MAX_IMPORT_ROWS:

@@ -5,18 +5,19 @@ Start with `start_import`. It enqueues a job for each part of the file, so that 
 that waits for all of them.
 """
 
-from contextlib import suppress
 from typing import Any
+from uuid import UUID
 
+from django.contrib import messages
 from django.contrib.admin.views.decorators import staff_member_required
+from django.contrib.auth.decorators import permission_required
 from django.db import transaction
 from django.http import HttpRequest, HttpResponse
 from django.shortcuts import get_object_or_404, redirect, render
 from django.views.decorators.http import require_GET, require_http_methods
 
-from django_pgqueue.compat import TaskResultDoesNotExist
-
 from .forms import ImportForm
+from .jobs import find_job
 from .models import Import
 from .tasks import import_part, summarize_import
 
@@ -24,53 +25,63 @@ PART_ROWS = 500
 
 
 @staff_member_required
+@permission_required("shop.add_order", raise_exception=True)
 @require_http_methods(["GET", "HEAD", "POST"])
 def upload(request: HttpRequest) -> HttpResponse:
     """Show the upload form, and start an import on POST."""
     form = ImportForm(request.POST, request.FILES) if request.method == "POST" else ImportForm()
     if form.is_valid():
-        return redirect("import", start_import(form.cleaned_data["file"].name, form.rows).pk)
+        started, created = start_import(form.submission_key(form.rows), form.cleaned_data["file"].name, form.rows)
+        if not created:
+            messages.info(request, "You sent this file more than once. It is imported only once.")
+        return redirect("import", started.pk)
     return render(request, "shop/upload.html", {"form": form})
 
 
 @transaction.atomic
-def start_import(file_name: str, rows: list[dict[str, Any]]) -> Import:
-    """Save an import of *rows*, and enqueue its jobs."""
-    parts = import_part.enqueue_many([{"rows": rows[at : at + PART_ROWS]} for at in range(0, len(rows), PART_ROWS)])
-    started = Import.objects.create(file_name=file_name, row_count=len(rows), part_ids=parts)
-    started.summary_id = summarize_import.using(depends_on=parts).enqueue(started.pk).id
-    started.save()
-    return started
+def start_import(submission_key: UUID, file_name: str, rows: list[dict[str, Any]]) -> tuple[Import, bool]:
+    """Save an import of *rows* and enqueue its jobs, unless one has the key. Return it and whether it is new."""
+    started, created = Import.objects.get_or_create(
+        submission_key=submission_key, defaults={"file_name": file_name, "row_count": len(rows)}
+    )
+    if created:
+        calls = [{"rows": rows[at : at + PART_ROWS]} for at in range(0, len(rows), PART_ROWS)]
+        started.part_ids = import_part.enqueue_many(calls)
+        started.summary_id = summarize_import.using(depends_on=started.part_ids).enqueue(started.pk).id
+        started.save()
+    return started, created
 
 
 @staff_member_required
+@permission_required("shop.add_order", raise_exception=True)
 @require_GET
 def import_detail(request: HttpRequest, import_id: int) -> HttpResponse:
     """Show the progress of an import. The page fetches itself again until the import has finished."""
     shown = get_object_or_404(Import, pk=import_id)
-    done, stopped_ids = (shown.row_count, []) if shown.summary else _progress(shown)
-    context = {"import": shown, "done": done, "stopped_ids": stopped_ids}
-    if not shown.summary:
-        with suppress(TaskResultDoesNotExist):
-            context["parts"] = summarize_import.get_result(shown.summary_id).dependency_counts()
-    return render(request, "shop/import.html", context)
+    progress = {"done": shown.row_count} if shown.summary else _progress(shown)
+    return render(request, "shop/import.html", {"import": shown, **progress})
 
 
-def _progress(running: Import) -> tuple[int, list[int]]:
-    """Return the number of imported rows, and the ids of the parts that failed, were cancelled or were discarded."""
-    done, stopped_ids = 0, []
-    for part_id in running.part_ids:
-        try:
-            part = import_part.get_result(str(part_id))
-        except TaskResultDoesNotExist:
-            part = None
-        if part is None or part.status == "FAILED":
-            stopped_ids.append(part_id)
-        elif part.status == "SUCCESSFUL":
-            done += len(part.kwargs["rows"])
-        elif part.status == "RUNNING" and part.progress:
-            done += int(part.progress.done)
-    return done, stopped_ids
+def _progress(unfinished: Import) -> dict[str, Any]:
+    """Return the template's context for an import that has no summary yet."""
+    parts = [find_job(str(part_id)) for part_id in unfinished.part_ids]
+    summary = find_job(unfinished.summary_id)
+    done, jobs = 0, {}
+    for before, part in zip(range(0, unfinished.row_count, PART_ROWS), parts, strict=True):
+        size = min(PART_ROWS, unfinished.row_count - before)
+        jobs[f"orders {before + 1:,} to {before + size:,}"] = part
+        if part.status == "done":
+            done += size
+        elif part.status == "running" and part.result and part.result.progress:
+            done += int(part.result.progress.done)
+    jobs["the summary"] = summary
+    return {
+        "done": done,
+        "has_deleted_part": any(part.result is None for part in parts),
+        "is_running": any(job.status == "running" for job in jobs.values()),
+        "part_counts": summary.result and summary.result.dependency_counts(),
+        "stopped": {name: job for name, job in jobs.items() if job.is_stopped},
+    }
 
 
 @require_GET

@@ -15,6 +15,8 @@ class Order(models.Model):
     receipt_id = models.CharField(
         max_length=64, blank=True, editable=False, help_text="The id of the job that mails the receipt."
     )
+    receipt_sent_at = models.DateTimeField(null=True, editable=False)
+    submission_key = models.UUIDField(null=True, unique=True, editable=False)
 
     class Meta:
         ordering = ("-id",)
@@ -31,6 +33,7 @@ class Import(models.Model):
     part_ids = models.JSONField(default=list, help_text="The ids of the jobs that import the parts.")
     summary_id = models.CharField(max_length=64, blank=True, help_text="The id of the job that summarizes the parts.")
     summary = models.CharField(max_length=100, blank=True, help_text="Empty until all parts are imported.")
+    submission_key = models.UUIDField(null=True, unique=True, editable=False)
 
     def __str__(self) -> str:
         return f"Import {self.pk}"

@@ -5,15 +5,18 @@ Start with `place_order`. It saves the order and enqueues its receipt in one tra
 neither is.
 """
 
+from typing import Any
+from uuid import UUID
+
 from django.conf import settings
+from django.contrib import messages
 from django.db import transaction
 from django.http import HttpRequest, HttpResponse
 from django.shortcuts import get_object_or_404, redirect, render
 from django.views.decorators.http import require_GET, require_http_methods
 
-from django_pgqueue.compat import TaskResultDoesNotExist
-
 from .forms import OrderForm
+from .jobs import find_job
 from .models import Order
 from .payments import CardDeclined, charge
 from .tasks import send_receipt
@@ -31,33 +34,38 @@ def shop(request: HttpRequest) -> HttpResponse:
     form = OrderForm(request.POST or None, initial={"item": "Teapot", "total": "24.90"})
     status = 200
     if form.is_valid():
+        values = {name: form.cleaned_data[name] for name in form.Meta.fields}
         try:
-            order = place_order(form.save(commit=False), form.cleaned_data["card"])
+            order, created = place_order(form.submission_key(values), values, form.cleaned_data["card"])
         except CardDeclined:
             form.add_error("card", "The card was declined. The order and its receipt job were rolled back.")
             status = PAYMENT_REQUIRED
         else:
+            if not created:
+                messages.info(request, "You sent this order more than once. It was placed only once.")
             return redirect("order", order.pk)
     context = {"form": form, "orders": Order.objects.all()[:20], "rejected_domain": settings.REJECTED_DOMAIN}
     return render(request, "shop/shop.html", context, status=status)
 
 
-def place_order(order: Order, card: str) -> Order:
-    """Save *order*, enqueue its receipt and charge *card*. ``CardDeclined`` rolls back the order and the job."""
-    with transaction.atomic():
-        order.save()
+@transaction.atomic
+def place_order(submission_key: UUID, values: dict[str, Any], card: str) -> tuple[Order, bool]:
+    """
+    Save an order, enqueue its receipt and charge *card*. ``CardDeclined`` rolls back the order and the job.
+
+    Return the order and whether it is new. A concurrent call with the same key waits for this one, and gets its order.
+    """
+    order, created = Order.objects.get_or_create(submission_key=submission_key, defaults=values)
+    if created:
         order.receipt_id = send_receipt.enqueue(order.pk).id
         order.save(update_fields=["receipt_id"])
         charge(card, order.total)
-    return order
+    return order, created
 
 
 @require_GET
 def order_detail(request: HttpRequest, order_id: int) -> HttpResponse:
     """Show an order and the status of its receipt job."""
     order = get_object_or_404(Order, pk=order_id)
-    try:
-        receipt = send_receipt.get_result(order.receipt_id)
-    except TaskResultDoesNotExist:  # A worker has pruned the finished job.
-        receipt = None
-    return render(request, "shop/order.html", {"order": order, "receipt": receipt})
+    receipt, status = find_job(order.receipt_id)
+    return render(request, "shop/order.html", {"order": order, "receipt": receipt, "status": status})

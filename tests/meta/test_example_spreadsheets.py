@@ -14,8 +14,7 @@ def read(data):
 @pytest.mark.parametrize(
     ("data", "line"),
     [
-        *[(PLAIN.encode(encoding), 2) for encoding in ("utf-8", "utf-8-sig", "utf-16")],
-        (f"\ufeff{PLAIN}".encode("utf-16-be"), 2),
+        *[(PLAIN.encode(encoding), 2) for encoding in ("utf-8", "utf-8-sig")],
         *[(PLAIN.replace(",", delimiter), 2) for delimiter in (";", "\t", "|", " , ")],
         *[(PLAIN.replace("\n", ending), 2) for ending in ("\r\n", "\r", ",,\n")],
         ('"E-Mail";"Notes, if any";" NAME "\n"zoe@example.com";;"Zoë\nMüller"', 2),
@@ -30,12 +29,13 @@ def test_ordinary_forms_give_the_same_row(data, line):
 @pytest.mark.parametrize(
     ("data", "message"),
     [
-        (b"PK\x03\x04", "This is a workbook"),
-        ("name,email".encode("utf-16-le"), "not text in a known encoding"),
+        (b"PK\x03\x04\x14\x00\x06\x00\xa4", "Line 1 is not UTF-8 text, .* or is a workbook"),
+        (PLAIN.encode("utf-16"), "Line 1 is not UTF-8 text, so the file has another encoding"),
+        (b"\xef\xbb\xbfname,email\n\xc9", "Line 2 is not UTF-8"),
         (b"\xef\xbb\xbf" + PLAIN.encode("cp1252"), "Line 2 is not UTF-8"),
         (PLAIN.encode() + "José,j@example.com".encode("cp1252"), "Line 3 is not UTF-8"),
         *[
-            (f"name,email\n{name},a@example.com".encode(encoding), "Line 2 is not UTF-8. In your spreadsheet")
+            (f"name,email\n{name},a@example.com".encode(encoding), "Line 2 is not UTF-8 .* “CSV UTF-8”")
             for name, encoding in [
                 *[("Zoë", "cp1252"), ("Dvořák", "cp1250"), ("Олексій", "cp1251")],
                 *[("山田 花子", "shift_jis"), ("王小明", "gbk")],
@@ -51,6 +51,33 @@ def test_ordinary_forms_give_the_same_row(data, line):
 def test_problems_are_named(data, message):
     with pytest.raises(Unreadable, match=message):
         read(data)
+
+
+def read_total(header, row):
+    [(_, values)] = read_rows(f"{header}\n{row}\n".encode(), {"total": {"total"}}, amounts=["total"])
+    return values["total"]
+
+
+@pytest.mark.parametrize("ending", ["", ",", ",urgent"])
+@pytest.mark.parametrize("amount", ["24,90", "24,9", "€24,90", "24,90\xa0€", "1,234", "1,234.50", "1 234,50"])
+def test_an_amount_that_its_comma_has_split_is_refused(amount, ending):
+    with pytest.raises(Unreadable, match=r"Line 2: “.*” could be one amount or two values\. Put quotes"):
+        read_total("name,total,notes,more", f"Ada,{amount}{ending}")
+
+
+@pytest.mark.parametrize(
+    ("row", "total"),
+    [
+        *[(f"Ada,24{rest}", "24") for rest in ("", ",", ",urgent", ",10115", ',"90"', ",2 cups")],
+        ('Ada,"24",90', "24"),
+        ('Ada,"24,90",2', "24,90"),
+        ("Ada,24.90,2", "24.90"),
+        ("Ada,,90", ""),
+        ("Ada;24;90", "24"),
+    ],
+)
+def test_a_clear_amount_may_be_followed_by_another_value(row, total):
+    assert read_total("name;total;notes" if ";" in row else "name,total,notes", row) == total
 
 
 @pytest.mark.parametrize(
