@@ -1,5 +1,6 @@
 """The page of the busiest concurrency groups: how many of their jobs wait and run, and what they wait for."""
 
+from functools import partial
 from typing import Any, NamedTuple
 from urllib.parse import urlencode
 
@@ -9,6 +10,7 @@ from django.http import HttpRequest, HttpResponse
 from django.template.response import TemplateResponse
 from django.utils.translation import gettext
 
+from django_pgqueue import registry
 from django_pgqueue.admin.readonly import ReadOnlyAdmin
 from django_pgqueue.admin.rendering.display import breakable
 from django_pgqueue.admin.rendering.job_summary import wait_reason_html
@@ -17,8 +19,9 @@ from django_pgqueue.core.keys import Group
 from django_pgqueue.core.overrides import Limits, Override
 from django_pgqueue.core.states import Status
 from django_pgqueue.db.base import fetch
+from django_pgqueue.db.controls.paused_tasks import PausedTask, pauses, pauses_for
 from django_pgqueue.db.limits.blocked_jobs import live_groups
-from django_pgqueue.models.calls import CALL_COLUMNS, call_of, with_json_text
+from django_pgqueue.models.calls import CALL_COLUMNS, Call, call_of, with_json_text
 from django_pgqueue.models.overrides import read_overrides
 from django_pgqueue.models.search import GROUP_PREFIX, group_search
 from django_pgqueue.models.statuses import index_scans
@@ -101,7 +104,8 @@ def view(model_admin: ReadOnlyAdmin, request: HttpRequest) -> HttpResponse:
         jobs = {job.pk: job for job in with_json_text(examples, columns=CALL_COLUMNS)}
         list_url = model_admin.url("changelist")
         active = read_overrides(connection, [job.lane for job in jobs.values()])
-        groups = [_row(jobs[job_id], active, list_url, *counts) for job_id, *counts in found if job_id in jobs]
+        row = partial(_row, active, pauses(connection), list_url)
+        groups = [row(jobs[job_id], *counts) for job_id, *counts in found if job_id in jobs]
         context = overrides.context(model_admin, request)
     context |= {
         **model_admin.page_context(request, gettext("Concurrency groups")),
@@ -114,16 +118,18 @@ def view(model_admin: ReadOnlyAdmin, request: HttpRequest) -> HttpResponse:
 
 
 def _row(
-    job: Any, active: dict[str, Override], list_url: str, waiting: int, running: int, oldest: float | None
+    active: dict[str, Override],
+    task_pauses: list[PausedTask],
+    list_url: str,
+    job: Any,
+    waiting: int,
+    running: int,
+    oldest: float | None,
 ) -> GroupRow:
     call = call_of(job)
     limits = Limits.of(Group(job.lane, job.lane_limit, job.lane_rate, job.lane_seconds))
     if override := active.get(job.lane):
         limits = override.limits.applied_to(limits)
-    if job.status == Status.BLOCKED:
-        reason: str = wait_reason_html(job, call, list_url, is_short=True)
-    else:
-        reason = "" if oldest is None else gettext("Waiting for a worker.")
     return GroupRow(
         key=breakable(call.scrub(job.lane)),
         query=urlencode({"q": group_search(job, call)}),
@@ -131,11 +137,20 @@ def _row(
         running=format_count(capped(running, COUNTED_JOBS)),
         limit=_describe(limits, is_ordered=job.lane_limit is None),
         oldest="" if oldest is None else format_duration(oldest),
-        reason=reason,
+        reason=_reason(job, call, task_pauses, list_url, is_due=oldest is not None),
         form_query=urlencode({"group": group_search(job, call).removeprefix(GROUP_PREFIX)}),
         is_ordered=job.lane_limit is None,
         is_paused=limits.max_running == 0,
     )
+
+
+def _reason(job: Any, call: Call, task_pauses: list[PausedTask], list_url: str, *, is_due: bool) -> str:
+    """Return why *job*, the next of its group, hasn't started."""
+    if job.status == Status.RUNNING:
+        return ""
+    if pauses_for(job.task_path, task_pauses):
+        return gettext("Waiting for task “{task}” to be resumed.").format(task=registry.name_of(job.task_path))
+    return wait_reason_html(job, call, list_url, is_short=True) or (gettext("Waiting for a worker.") if is_due else "")
 
 
 def _describe(limits: Limits, *, is_ordered: bool) -> str:
