@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from django.utils.translation import gettext
 
 from django_pgqueue.core.formatting import format_duration
-from django_pgqueue.core.text import manage_command
+from django_pgqueue.core.text import manage_command, with_python
 from django_pgqueue.db import schedules
 from django_pgqueue.db.base import Connection
 from django_pgqueue.db.monitoring import heartbeats
@@ -46,8 +46,8 @@ def _future_schedule(schedule: schedules.ScheduleState, backend: str) -> Problem
         "time": format_duration(schedule.seconds_ahead),
     }
     remedy = gettext("If it may repeat the runs that took place too early, run %(off)s and then %(on)s") % {
-        "off": manage_command("pgqueue schedules", off=schedule.name, backend=backend),
-        "on": manage_command("pgqueue schedules", on=schedule.name, backend=backend),
+        "off": with_python(manage_command("pgqueue schedules", off=schedule.name, backend=backend)),
+        "on": with_python(manage_command("pgqueue schedules", on=schedule.name, backend=backend)),
     }
     return Problem("future_time", Severity.ERROR, text, remedy, Link("django_pgqueue_schedule_changelist", {}))
 

@@ -14,6 +14,7 @@ from django.utils.translation import gettext, ngettext
 from django_pgqueue.core.formatting import DAY, HOUR, MINUTE
 from django_pgqueue.core.masking import mask
 from django_pgqueue.core.states import Status
+from django_pgqueue.core.text import with_python
 from django_pgqueue.models.statuses import STATES, shown_status
 
 SHOWN_CHARS = 20_000  # per value
@@ -99,11 +100,11 @@ def breakable(path: str) -> SafeString:
     return format_html_join(SafeString("<wbr>"), "{}", ([part] for part in re.split(r"(?<=[._:])(?=[^._:])", path)))
 
 
-def copyable(text: str) -> SafeString:
-    """Return *text* as code, with a button that ``admin.js`` makes copy it."""
+def copyable(command: str) -> SafeString:
+    """Return a *command* from `manage_command` as code, with a button that ``admin.js`` makes copy it."""
     return format_html(
         '<span class="pgqueue-copy"><code>{}</code><button type="button" data-copied="{}">{}</button></span>',
-        text,
+        with_python(command),
         gettext("Copied"),
         gettext("Copy"),
     )
