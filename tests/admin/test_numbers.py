@@ -59,7 +59,7 @@ def test_no_page_localizes_an_identifier(admin, settings, language):
         *map(page_of, jobs),
         *(f"{OVERVIEW}{model}/{ID}/change/" for model in ("worker", "schedule", "effect", "pause")),
         *(f"{LIST}{ID}/{page}/" for page in ("edit_and_requeue", "move", "stack", "history")),
-        f"{LIST}{dependent.id}/change/",
+        f"{LIST}{dependent.job_id}/change/",
         f"{LIST}?depends_on={ID + 1}",
     ]
 

@@ -134,13 +134,13 @@ def test_the_command_shows_the_new_call_and_the_remedy(capsys, caplog, subcomman
 @pytest.mark.usefixtures("in_english")
 def test_the_admin_shows_the_new_call_and_the_remedy(admin):
     job_id = tasks.unknown.enqueue(123).job_id
-    form = {"args": '[1, "<b>"]', "kwargs": '{"password": "correct horse"}'}
+    form = {"args": '["<b>", 1]', "kwargs": '{"password": "correct horse"}'}
 
     page = admin.post(f"{LIST}{job_id}/edit/?raw=1", form, follow=True)
 
     [_, (level, warning)] = messages_of(page)
     assert level == "warning"
-    assert "unknown(order_id=1, '<b>', password=********), may not fit its function: too many" in warning
+    assert "unknown(order_id='<b>', ********, password=********), may not fit its function: too many" in warning
     assert "Add or remove arguments" in warning
     assert "<b>" not in page.content.decode()
 

@@ -47,7 +47,7 @@ def test_the_forms_explain_refusals_and_warn_about_an_earlier_time(visit, width)
         assert violations(page) == []
 
     later = latest.using(run_after="30d")
-    job_id = later.enqueue(7, "old").id
+    job_id = later.enqueue(7, "old").job_id
     page = visit(viewport={"width": width, "height": 800})
 
     page.goto(f"{LIST}{job_id}/edit/")

@@ -67,7 +67,7 @@ async def arecord(context: Any, kind: str, token: str) -> None:
 def record_in_transaction(context: Any, token: str) -> None:
     """Record an effect in the job's own transaction."""
     with connection.cursor() as cursor:
-        cursor.execute("INSERT INTO chaos_once (token, job_id) VALUES (%s, %s)", [token, int(context.task_result.id)])
+        cursor.execute("INSERT INTO chaos_once (token, job_id) VALUES (%s, %s)", [token, context.task_result.job_id])
 
 
 def _values(context: Any, kind: str, token: str) -> dict[str, Any]:
@@ -76,7 +76,7 @@ def _values(context: Any, kind: str, token: str) -> dict[str, Any]:
         "run": uuid.uuid4(),
         "token": token,
         "kind": kind,
-        "job_id": int(result.id),
+        "job_id": result.job_id,
         "attempt": context.attempt,
         "claimed_at": result.last_attempted_at,
     }

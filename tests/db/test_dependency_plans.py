@@ -20,7 +20,7 @@ from django_pgqueue.db.base import PLANNER_SETTINGS_SQL
 from django_pgqueue.models import Job
 from django_pgqueue.models.dependencies import dependencies_of, dependents_of, failed_dependencies_of
 from tests.support.app.tasks import nothing
-from tests.support.helpers import run_sql
+from tests.support.helpers import job_ids, run_sql
 from tests.support.plans import fill
 from tests.support.rows import ago
 
@@ -69,7 +69,7 @@ def fill_tables(fan, size):
     """Return the IDs of old jobs that have a dependent each, of old jobs that have none, and of those dependents."""
     # After this, the rollback also undoes what ANALYZE stores about the tables' sizes.
     run_sql("TRUNCATE django_pgqueue_job, django_pgqueue_jobdependency CASCADE")
-    needed, unrelated = (nothing.enqueue_many([[]] * JOBS) for _ in range(2))
+    needed, unrelated = (job_ids(nothing.enqueue_many([[]] * JOBS)) for _ in range(2))
     fill(connection, "pending", size + 1)
     run_sql(FAN_SQL.format(columns=FANS[fan]), {"size": size})
     run_sql("ANALYZE django_pgqueue_job, django_pgqueue_jobdependency")

@@ -37,7 +37,7 @@ class Cluster:
 
     def enqueue(self, task, *args):
         self.notes.append(f"{task.name}-{next(self._numbers)}")
-        return task.enqueue(self.notes[-1], *args).id
+        return task.enqueue(self.notes[-1], *args).job_id
 
     def load(self):
         for task in (tasks.plain, tasks.atomic, tasks.ordered, tasks.effect, tasks.awaiting) * 8:

@@ -33,11 +33,11 @@ def call(name, *args, **kwargs):
             call("send_receipt", options={"a": [None, True]}, email="x", order_id=1),
             "send_receipt(order_id=1, email='x', options={'a': [None, True]})",
         ),
-        (call("removed", 1, a=2), "removed(1, a=2)"),
+        (call("removed", 1, a=2), "removed(********, a=********)"),
         (call("send_receipt", "a\n\x1b\u202e", **{"b\n": 1}), r"send_receipt(order_id='a\n\x1b\u202e', b\x0a=1)"),
         (call("log_in", "ann", "hunter2", 3), "log_in(user='ann', password=********, 3)"),
         (call("log_in", password="hunter2", api_key=1), "log_in(password=********, api_key=********)"),
-        (call("removed", [{"a": {"Token": [1]}}]), "removed([{'a': {'Token': ********}}])"),
+        (call("send_receipt", [{"a": {"Token": [1]}}]), "send_receipt(order_id=[{'a': {'Token': ********}}])"),
         (call("charge_card", 7, "4111"), "charge_card(order_id=7, card=********)"),
         (call("charge_card", order_id=7, card="4111"), "charge_card(order_id=7, card=********)"),
         (call("refund_card", 7, "4111"), "refund_card(order_id=7, card=********)"),
@@ -79,7 +79,7 @@ def test_project_chooses_the_pattern(settings, request):
     get_default_exception_reporter_filter.cache_clear()
     request.addfinalizer(get_default_exception_reporter_filter.cache_clear)
 
-    assert str(call("removed", iban="DE02", author_id=7)) == "removed(iban=********, author_id=7)"
+    assert str(call("log_in", iban="DE02", author_id=7)) == "log_in(iban=********, author_id=7)"
 
 
 @pytest.mark.django_db
@@ -156,8 +156,8 @@ def test_text_that_only_resembles_a_secret_is_kept():
 def test_project_lists_harmless_names(settings):
     settings.TASKS = {"default": backend(UNMASKED_NAMES=["author_id", "capital", "card"])}
 
-    assert str(call("removed", [{"capital": 1}], author_id=7, author=8)) == (
-        "removed([{'capital': 1}], author_id=7, author=********)"
+    assert str(call("log_in", [{"capital": 1}], author_id=7, author=8)) == (
+        "log_in(user=[{'capital': 1}], author_id=7, author=********)"
     )
     assert str(call("charge_card", 7, "4111")) == "charge_card(order_id=7, card=********)"
 
@@ -167,7 +167,7 @@ def test_a_short_line_scrubs_only_the_strings_that_it_shows(monkeypatch):
     monkeypatch.setattr(CopyFinder, "replace", lambda self, text, mask: texts.append(text) or replace(self, text, mask))
     records = [{"key": f"secret-{number}", "title": f"copy of secret-{number}"} for number in range(300)]
 
-    line = Call("app.tasks.copy", [records], {}).format(100)
+    line = call("send_receipt", records).format(100)
 
     assert "secret" not in line and "copy of ********" in line
     assert len(texts) <= 3

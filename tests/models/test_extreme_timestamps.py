@@ -45,7 +45,7 @@ def test_orm_admin_and_commands_show_the_clamped_timestamp(extreme_job, column, 
         assert admin.get(url).status_code == 200
     for arguments in (["list"], ["show", result.id], ["list", "--json"], ["show", result.id, "--json"]):
         call_command("pgqueue", *arguments)
-        assert result.id in capsys.readouterr().out
+        assert str(result.job_id) in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("timestamp", CLAMPED_YEARS)

@@ -14,8 +14,8 @@ JOBS = {
     "positional": {"task_path": f"{TASKS}.send_receipt", "args": [123, "Ann@Example.com"]},
     "keyword": {"task_path": f"{TASKS}.send_receipt", "kwargs": {"order_id": 123}},
     "longer": {"task_path": f"{TASKS}.send_receipt", "args": [1234, "5123 0.123 123.5"]},
-    "nested": {"task_path": "gone.tasks.removed", "args": [{"order_id": ["123", 9]}, 'say "hi"\\ Zoë']},
-    "other": {"task_path": "moved.tasks.add", "args": [123, 1]},
+    "nested": {"task_path": f"{TASKS}.book", "args": [{"order_id": ["123", 9]}, 'say "hi"\\ Zoë']},
+    "other": {"task_path": "moved.tasks.add", "args": [123, 1]},  # Its arguments are masked.
     "keyed": {"job_key": "order:77 b", "metadata": {"tenant": "acme"}},
     "failed": {"status": "failed", "last_error": "ValueError: can't parse row 41"},
     "secret": {
@@ -42,7 +42,7 @@ def find():
 
 def test_search_finds_what_the_pages_show(find):
     expected = {
-        "123": {"positional", "keyword", "nested", "other"},
+        "123": {"positional", "keyword", "nested"},
         "order_id:123": {"positional", "keyword", "nested"},
         "order_id=123": {"positional", "keyword", "nested"},
         "order_id:12": set(),
@@ -50,8 +50,8 @@ def test_search_finds_what_the_pages_show(find):
         "send_receipt 123": {"positional", "keyword"},
         "RECEIPT": {"positional", "keyword", "longer"},
         "add": {"other", "keyed", "failed"},
-        "gone.tasks.removed": {"nested"},
-        "gone.tasks.remove": set(),
+        "moved.tasks.add": {"other"},
+        "moved.tasks.ad": set(),
         "ann@example": {"positional"},
         "'\"hi\"\\ Zoë'": {"nested"},
         "tenant:acme": {"keyed"},

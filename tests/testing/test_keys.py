@@ -22,7 +22,7 @@ class TestKeyedJobs(TestCase):
         """This includes rate limits, because the test would otherwise depend on the clock."""
         ids = report.enqueue_many([[1]] * 5) + call_webhook.enqueue_many([["https://example.com"]] * 10)
 
-        self.assertCountEqual([ran.job_id for ran in run_jobs()], ids)
+        self.assertCountEqual([ran.id for ran in run_jobs()], ids)
 
     def test_duplicate_job_is_dropped(self):
         send_one_receipt.enqueue(1)

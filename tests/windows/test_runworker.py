@@ -21,7 +21,7 @@ def finished(result):
 
 
 def outcomes(result):
-    return [attempt.outcome for attempt in JobAttempt.objects.filter(job=result.id)]
+    return [attempt.outcome for attempt in JobAttempt.objects.filter(job=result.job_id)]
 
 
 def test_reload_survives_a_syntax_error_at_the_start_and_later(manage, site):
@@ -101,7 +101,7 @@ def test_timeouts_stop_tasks_and_say_where_they_were(manage):
 
     for result in results:
         assert (finished(result).status, outcomes(result)) == ("failed", ["timeout"])
-        assert f"in {result.task.name}" in JobAttempt.objects.get(job=result.id).traceback
+        assert f"in {result.task.name}" in JobAttempt.objects.get(job=result.job_id).traceback
     assert r"shop\tasks.py:" in finished(results[-1]).last_error
     assert tasks.marks() == ["waiting", "cleaned"]
     assert finished(tasks.describe.enqueue()).status == "done"

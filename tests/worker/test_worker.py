@@ -337,7 +337,7 @@ class TestCancelling:
 
             assert Job.objects.get(pk=unwanted.id).cancel().running
 
-            worker.wait_for_log(rf"Job {unwanted.id} was cancelled; stopping its task")
+            worker.wait_for_log(rf"Job {unwanted.job_id} was cancelled; stopping its task")
             # The barrier is still held.
             wait_until(lambda: waiting_for(18) == 1, "the cancelled task to end")
             lock.release()

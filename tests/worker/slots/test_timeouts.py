@@ -107,8 +107,8 @@ class TestTimeout:
         worker = start_worker("--grace", "1", TIMEOUT="2", EMAIL_ADMINS="1")
 
         for result in results:
-            found = worker.wait_for_log(rf"Job {result.id} .* timeout of 2 s. .*TIMEOUT.* It was at (\S+):(\d+) ")
-            attempt = JobAttempt.objects.get(job=result.id)
+            found = worker.wait_for_log(rf"Job {result.job_id} .* timeout of 2 s. .*TIMEOUT.* It was at (\S+):(\d+) ")
+            attempt = JobAttempt.objects.get(job=result.job_id)
             assert "client.recv" in linecache.getline(found[1], int(found[2]))
             assert f"{found[1]}:{found[2]}" in attempt.message
             assert f"in {result.task.name}" in attempt.traceback
@@ -289,7 +289,7 @@ class TestUnresponsiveProcesses:
             expire_until_recovered(result.id)
             wait_for_mark("slow", 2)  # the first worker's supervisor may have recovered it
             first.signal_child(signal.SIGCONT)
-            first.wait_for_log(rf"claim of job {result.id} \(version 1\) is lost")
+            first.wait_for_log(rf"claim of job {result.job_id} \(version 1\) is lost")
             lock.release()
             wait_for_status(result.id, "done")
             leave_mark.enqueue("next")
