@@ -8,7 +8,7 @@ from django.utils import timezone
 from tests.admin.conftest import MAIN_PAGES
 from tests.support import busy_site
 from tests.support.admin_pages import LIST, page_of
-from tests.support.jobs import make_attempt, make_job
+from tests.support.jobs import make_attempt, make_job, make_jobs
 from tests.support.monitoring import append, make_worker
 from tests.support.schedules import make_schedule
 
@@ -21,6 +21,16 @@ names => names.flatMap(name => [...name.childNodes]).filter(node => {
 }).map(node => node.textContent)
 """
 OVERFLOWS = "all => all.map(each => each.scrollWidth - each.clientWidth)"
+COVERS_TITLE = """
+button => {
+    const range = document.createRange(), box = button.getBoundingClientRect();
+    range.selectNodeContents(document.querySelector("#content h1"));
+    return [...range.getClientRects()].some(
+        line => line.right > box.left && line.left < box.right && line.bottom > box.top && line.top < box.bottom
+    );
+}
+"""
+FONT_SIZE = "element => parseFloat(getComputedStyle(element).fontSize)"
 POD = "shop-worker-default-6d5f7c8b9a-q7wzn"
 
 pytestmark = [pytest.mark.browser, pytest.mark.django_db(transaction=True)]
@@ -80,6 +90,7 @@ def test_tables_fit_a_laptop_and_a_phone(visit):
     earlier = timezone.now() - timedelta(minutes=12)
     make_worker(f"{POD}:1", turned_at=earlier, queues="default, urgent_notifications")
     make_worker(f"{POD}:2", seen_at=earlier)
+    make_jobs(120, "running")
     page = visit()
 
     for name in ("Overview", "Workers", "Tasks"):
@@ -139,3 +150,32 @@ def test_the_time_of_a_running_job_stays_on_one_line(visit):
         page.set_viewport_size({"width": width, "height": 720})
 
         assert time.evaluate("time => time.getClientRects().length") == 1, width
+
+
+@pytest.mark.usefixtures("_in_each_language")
+def test_the_key_numbers_grow_with_the_font_and_stay_in_their_cards(visit):
+    page = visit()
+    page.goto(MAIN_PAGES["Overview"])
+    devtools, cards = page.context.new_cdp_session(page), page.locator(".pgqueue-numbers > div")
+
+    for font in (16, 24, 32):
+        devtools.send("Page.setFontSizes", {"fontSizes": {"standard": font}})
+        for width in (360, 800, 1101, 1280):
+            page.set_viewport_size({"width": width, "height": 800})
+
+            assert cards.first.locator(".pgqueue-value").evaluate(FONT_SIZE) >= font, (font, width)
+            assert set(cards.evaluate_all(OVERFLOWS)) == {0}, (font, width)
+
+
+@pytest.mark.usefixtures("_in_each_language")
+def test_the_history_button_does_not_cover_a_long_title(visit):
+    name = "shop.tasks." + "remind_customers" * 9
+    job, schedule = make_job(task_path=name), make_schedule(name=name)
+    page = visit()
+
+    for address in (page_of(job), f"{MAIN_PAGES['Schedules']}{schedule.pk}/change/"):
+        page.goto(address)
+        for width in (390, 800, 1024, 1280):
+            page.set_viewport_size({"width": width, "height": 800})
+
+            assert not page.locator(".historylink").evaluate(COVERS_TITLE), (address, width)
