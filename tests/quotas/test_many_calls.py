@@ -12,7 +12,7 @@ import pytest
 from asgiref.sync import sync_to_async
 
 from django_pgqueue import Cancel, Quota, Snooze, aonce, once
-from django_pgqueue.core.outcomes import Cancelled, Released, Retried, Snoozed, Succeeded
+from django_pgqueue.core.outcomes import Cancelled, Failed, Released, Retried, Snoozed, Succeeded
 from django_pgqueue.db import quotas
 from django_pgqueue.exceptions import Interrupted, Interruption, StoppedByQuota, TaskTimeout
 from django_pgqueue.execution import quota_warnings
@@ -299,20 +299,23 @@ class TestRefusal:
         ],
         ids=["nothing", "another quota", "no max_wait", "once"],
     )
-    def test_a_task_that_handles_a_single_snooze_succeeds_with_one_warning(self, slots, caplog, fallback):
+    def test_a_task_that_catches_a_single_snooze_fails_unless_it_dismisses_it(self, slots, fallback):
         quota = Quota("api", "1000/s")
 
-        def action():
+        def action(dismisses):
             quota.pause("1h")
             try:
                 quota.acquire()
-            except Snooze:
+            except Snooze as snooze:
+                if dismisses:
+                    snooze.dismiss()
                 quota.resume()
                 fallback()
 
-        assert [outcome_of(submit(slots, action)) for _ in range(2)] == [Succeeded] * 2
-        [warning] = warnings(caplog)
-        assert "'api'" in warning and "outside the try" in warning
+        dismissed, caught = (ended(submit(slots, partial(action, each))).outcome for each in (True, False))
+
+        assert (type(dismissed), type(caught)) == (Succeeded, Failed)
+        assert "'api'" in caught.error.message and "dismiss()" in caught.error.message
 
 
 class TestEndOfTheAttempt:
@@ -436,15 +439,18 @@ class TestShutdown:
 
         assert (outcome_of(start(slots, gather, client)), sorted(client.calls)) == (Succeeded, [*CALLS])
 
-    def test_a_sync_task_may_handle_the_interruption(self, slots):
+    def test_a_sync_task_that_catches_the_interruption_fails_unless_it_dismisses_it(self, slots):
         quota = booked(max_wait="1d")
         slots.announce_stop(time.monotonic() + 600)
 
-        def action():
-            with suppress(Interrupted):
+        def action(dismisses):
+            try:
                 quota.acquire()
+            except Interrupted as interruption:
+                if dismisses:
+                    interruption.dismiss()
 
-        assert outcome_of(submit(slots, action)) is Succeeded
+        assert [outcome_of(submit(slots, partial(action, each))) for each in (True, False)] == [Succeeded, Failed]
 
 
 class TestWarnings:

@@ -64,6 +64,7 @@ def clean_up_and_return(note):
         while True:
             pass
     except Interruption as interruption:
+        interruption.dismiss()
         return f"{note}: {interruption}"
 
 

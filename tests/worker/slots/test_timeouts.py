@@ -72,7 +72,7 @@ class TestTimeout:
         children = len(re.findall(r"Child \d+ is ready", worker.log))
         assert (children == 1) == are_async, "a sync task may have kept a lock, so another child takes over"
 
-    def test_task_that_catches_its_interruption_and_returns_succeeds(self, start_worker):
+    def test_task_that_dismisses_its_interruption_and_returns_succeeds(self, start_worker):
         result = tasks.clean_up_and_return.enqueue("tidy")
         start_worker().wait_ready()
 
