@@ -1,13 +1,16 @@
 """Snooze: the job runs again later without using an attempt."""
 
+import time
 from datetime import timedelta
 
 import pytest
+from django.utils.http import http_date
 
+from django_pgqueue import Retry, Snooze
 from django_pgqueue.core.outcomes import MAX_SNOOZES, Snoozed
 from django_pgqueue.models import Job, JobAttempt
 from django_pgqueue.testing import run_jobs
-from tests.support.app.tasks import snooze
+from tests.support.app.tasks import ACTS, act, snooze
 from tests.support.helpers import claim_of, claim_one, make_due, row
 from tests.support.jobs import enqueue
 
@@ -69,3 +72,26 @@ def test_invalid_delay_is_logged_and_uses_no_attempt(delay, caplog):
 
     assert row(job_id, "status", "attempts") == ("pending", 0)
     assert "Using the default delay" in caplog.text
+
+
+IN_AN_HOUR = {
+    "seconds": lambda: "3600",
+    "date": lambda: http_date(time.time() + 3600),
+    "obsolete date": lambda: time.asctime(time.gmtime(time.time() + 3600)),
+    "bytes": lambda: http_date(time.time() + 3600).encode(),
+}
+
+
+@pytest.mark.parametrize("decision", [Retry, Snooze])
+@pytest.mark.parametrize("header", IN_AN_HOUR.values(), ids=IN_AN_HOUR)
+def test_the_delay_may_be_a_retry_after_header(decision, header):
+    def call_provider():
+        raise decision(header())
+
+    ACTS["call provider"] = call_provider
+    act.enqueue("call provider")
+
+    run_jobs()
+
+    job = Job.objects.get()
+    assert (job.status, round((job.available_at - job.created_at) / timedelta(minutes=10))) == ("pending", 6)

@@ -56,6 +56,26 @@ def test_after_an_error_the_message_is_new_again():
     assert Mark.objects.count() == 1
 
 
+def test_a_block_needs_a_name_so_that_it_cannot_skip_the_messages_of_another():
+    with pytest.raises(TypeError, match="needs consumer="), consume_once("a"):
+        pytest.fail("The block ran.")
+
+    answers = []
+    for consumer in ("billing", "shipping", "billing"):
+        with consume_once("a", consumer=consumer) as is_new:
+            answers.append(is_new)
+
+    assert answers == [True, True, False]
+
+
+def test_the_empty_name_has_the_records_of_blocks_that_had_none():
+    ConsumedMessage.objects.create(consumer="", message_id="a")
+
+    with consume_once("a", consumer="") as is_new:
+        assert not is_new
+    assert consume_once("a", consumer="")(lambda: "handled")() is None
+
+
 def test_caught_database_error_is_not_treated_as_success():
     with (
         pytest.raises(transaction.TransactionManagementError),

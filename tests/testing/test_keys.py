@@ -6,6 +6,7 @@ from django.test import TestCase
 
 from django_pgqueue.models import Job
 from django_pgqueue.testing import run_jobs
+from tests.support.app import tasks
 from tests.support.app.tasks import call_webhook, import_orders, report, send_one_receipt, update_search
 
 
@@ -23,6 +24,18 @@ class TestKeyedJobs(TestCase):
         ids = report.enqueue_many([[1]] * 5) + call_webhook.enqueue_many([["https://example.com"]] * 10)
 
         self.assertCountEqual([ran.id for ran in run_jobs()], ids)
+
+    def test_a_task_replaces_a_waiting_job(self):
+        later = tasks.echo.using(job_key="page", if_exists="replace", run_after="1h")
+        tasks.ACTS["replace"] = lambda: [later.enqueue(number).created for number in (1, 2)]
+
+        for task in (tasks.act, tasks.act_atomically):
+            with self.subTest(task.name):
+                Job.objects.all().delete()
+                task.enqueue("replace")
+
+                self.assertEqual([ran.return_value for ran in run_jobs(raise_errors=True)], [[True, False]])
+                self.assertEqual(Job.objects.get(status="pending").args, [2])
 
     def test_duplicate_job_is_dropped(self):
         send_one_receipt.enqueue(1)

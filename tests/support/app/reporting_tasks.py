@@ -12,7 +12,7 @@ def _count(context):
 @task(takes_context=True)
 def report(context):
     _count(context)
-    context.save_metadata(at_once=True)
+    context.save_metadata(at_once=True)  # `report_atomically` calls this.
 
 
 @task(takes_context=True)
