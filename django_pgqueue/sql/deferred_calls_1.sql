@@ -1,6 +1,7 @@
 -- Enqueue the last call that was deferred while a job held its job key. See db/deferred_calls.py.
 
 -- Replace the deferred calls of a free key with one job. *new_id* is an unused id.
+-- Superseded: the current definition is in deferred_calls_2.sql.
 CREATE OR REPLACE FUNCTION pgqueue_enqueue_deferred(task text, key text, new_id bigint) RETURNS void
 LANGUAGE plpgsql AS $$
 DECLARE

@@ -17,16 +17,18 @@ from django_pgqueue.models import Job
 from django_pgqueue.testing import run_jobs
 from tests.support.app import tasks
 from tests.support.app.models import Mark
+from tests.support.tenant_packages import TENANT_SQL
 
 from .entries import NEEDS_A_ROW, RECONNECT_BY_THEMSELVES
 from .rows import HOUR, Rows
 
 PATIENCE_SECONDS = 60
 
-# The settings include search_path and the isolation level.
-SESSION_SQL = """
+# The settings include search_path and the isolation level, but no custom ones.
+SESSION_SQL = f"""
 SELECT (SELECT json_object_agg(name, setting) FROM pg_settings WHERE setting <> reset_val),
-       pg_current_xact_id_if_assigned()::text
+       pg_current_xact_id_if_assigned()::text,
+       {TENANT_SQL}
 """
 
 
@@ -125,8 +127,6 @@ def find_faults(calls, caller_name, rows, just_before=lambda: None):
 
 
 def _applies(call, rows):
-    if call.reconnects and hasattr(connections[rows.alias], "set_schema"):  # The manual says that the tenant is reset.
-        return False
     return rows.exist or call.on_sqlite is not NEEDS_A_ROW
 
 
@@ -205,7 +205,7 @@ def _state(alias):
     if connection.vendor == "postgresql":
         with connection.cursor() as cursor:
             cursor.execute(SESSION_SQL)
-            settings, transaction_id = cursor.fetchone()
+            settings, transaction_id, state["tenant"] = cursor.fetchone()
         state |= {**settings, "transaction": transaction_id, "status": connection.connection.info.transaction_status}
     return state
 
