@@ -6,7 +6,7 @@ import pytest
 from django.http import QueryDict
 
 from django_pgqueue import once, publish
-from django_pgqueue.models import Job
+from django_pgqueue.models import Job, Schedule
 from django_pgqueue.testing import run_jobs
 from tests.support.app import tasks
 from tests.support.app.action_tasks import variadic
@@ -23,8 +23,12 @@ def in_a_task(action):
         raise ValueError(result.errors[0].traceback)
 
 
-def edit(form):
-    Job.objects.get(pk=variadic.enqueue(1).job_id).edit(args=[form])
+def job_with(first):
+    return Job.objects.get(pk=variadic.enqueue(first).job_id)
+
+
+def set_up_schedule(**call):
+    Schedule.for_task(variadic, uuid4().hex, every="1h", **call).save()
 
 
 PATHS = {
@@ -41,7 +45,13 @@ PATHS = {
     "new arguments": lambda form: in_a_task(lambda context: context.update_job(args=[form])),
     "return value": lambda form: in_a_task(lambda context: form),
     "effect": lambda form: in_a_task(lambda context: bool(once(uuid4().hex, lambda: form))),
-    "edit": edit,
+    "new keyword arguments": lambda form: in_a_task(lambda context: context.update_job(kwargs={"name": form})),
+    "edited argument": lambda form: job_with(1).edit(args=[form]),
+    "edited dictionary": lambda form: job_with({"first": "old"}).edit(args=[form]),
+    "changes of an edit": lambda form: job_with(1).edit(form),
+    "kwargs of an edit": lambda form: job_with(1).edit(args=[], kwargs=form),
+    "argument of a schedule": lambda form: set_up_schedule(args=[form]),
+    "kwargs of a schedule": lambda form: set_up_schedule(kwargs=form),
     "message": lambda form: publish("forms", form),
 }
 
@@ -57,11 +67,7 @@ def test_several_values_are_refused_without_showing_them(settings, store):
     assert "quince" not in str(refused.value)
 
 
-def test_one_that_is_merged_into_a_dictionary_keeps_all_values():
-    form = QueryDict("first=apple&first=quince")
-    job = Job.objects.get(pk=variadic.using(metadata=form).enqueue(1).job_id)
+def test_one_that_is_merged_into_the_metadata_keeps_all_values():
+    variadic.using(metadata=QueryDict("first=apple&first=quince")).enqueue(1)
 
-    job.edit(form)
-
-    job.refresh_from_db()
-    assert (job.metadata, job.args) == ({"first": ["apple", "quince"]}, [["apple", "quince"]])
+    assert Job.objects.get().metadata == {"first": ["apple", "quince"]}
