@@ -58,10 +58,7 @@ def test_a_released_supervisor_runs_children_of_the_current_package(site, start_
         os.kill(child, SIGKILL)
 
         if step != "after":
-            if release not in ("0.1.0", "0.2.0"):  # its job table already has what the new child needs
-                parcel.wait_for("running", 2)
-            else:
-                worker.wait_for_log("tables are not ready .* Run 'manage.py migrate'")
+            worker.wait_for_log("tables are not ready .* Run 'manage.py migrate'")
             site.migrate()
         parcel.wait_for("running", 2)
         parcel.wait_for_renewal()
