@@ -48,7 +48,7 @@ def test_jobs_their_receivers_retries_and_copies_stay_in_their_schema(site):
         assert sorted(run_sql(f"SELECT note FROM {name}.app_mark")) == [(f"{name} {kind}",) for kind in kinds]
     failed = Job.objects.exclude(status="done").get()
     assert (failed.args, failed.status) == (["gone"], "failed")
-    assert failed.failed_attempts.get().exception_class_path.endswith("UnknownSchema")
+    assert failed.failed_attempts.get().error_class.endswith("UnknownSchema")
     assert ["belongs to the schema 'blue'" in error for error in errors] == [True] * 3
 
 
