@@ -17,7 +17,7 @@ from kombu.common import Broadcast
 from kombu.exceptions import ContentDisallowed
 
 from django_pgqueue import registry, sources
-from django_pgqueue.compat import InvalidTask
+from django_pgqueue.compat import InvalidTask, TaskResultDoesNotExist, task_backends
 from django_pgqueue.contrib.celery import outside_transaction
 from django_pgqueue.contrib.celery.messages import JSON, Message
 from django_pgqueue.models import Job
@@ -38,6 +38,17 @@ def test_a_job_has_the_name_arguments_and_id_of_the_call():
     job = Job.objects.get()
     assert (job.task_path, job.task_name) == (f"celery:{TASKS}.add", "add")
     assert (job.args, job.kwargs, job.job_key, job.queue_name) == ([1], {"y": 2}, result.id, "default")
+
+
+def test_the_result_of_a_job_is_not_found_by_counting():
+    (tasks.add.s(1, 2) | tasks.add.s(3)).delay()
+    run_jobs()
+
+    assert Job.objects.count() == 2
+    for job in Job.objects.all():
+        assert task_backends["default"].get_result(job.result_id).status == "SUCCESSFUL"
+        with pytest.raises(TaskResultDoesNotExist):
+            task_backends["default"].get_result(str(job.pk))
 
 
 def test_the_admin_finds_a_job_by_its_celery_id_and_masks_its_secrets(admin):

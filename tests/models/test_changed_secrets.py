@@ -11,7 +11,7 @@ from django_pgqueue.core.secret_copies import MAX_ENCODED_SECRETS
 from django_pgqueue.models import Job
 from django_pgqueue.models.calls import Call
 from tests.support.app import admin_tasks
-from tests.support.jobs import make_job
+from tests.support.jobs import NOON, make_job
 
 pytestmark = pytest.mark.django_db
 
@@ -116,6 +116,31 @@ def test_a_replaced_secret_stays_masked_after_its_edit_has_left_the_history(show
     job.refresh_from_db()
     assert [entry.action for entry in job.history_entries] == ["hold", "unhold"] * (MAX_HISTORY_ENTRIES // 2)
     assert len(job.history) == MAX_HISTORY_ENTRIES + 1
+
+
+def test_a_secret_stays_masked_after_newer_calls_have_replaced_that_of_a_requeued_job(shown):
+    log_in = admin_tasks.log_in.using(job_key="ann", if_exists="replace")
+    job = Job.objects.get(pk=log_in.enqueue("ann", SECRET).id)
+    Job.objects.update(status="failed", finished_at=NOON, last_error=f"ValueError: {SECRET} is wrong")
+    job.requeue()
+
+    for password in ("second", "third"):
+        log_in.enqueue("ann", password)
+
+    text = shown(job)
+    assert SECRET not in text and f"{MASK} is wrong" in text and "Replaced by a newer call" in text
+    job.refresh_from_db()
+    assert (job.args, [entry.action for entry in job.history_entries]) == (["ann", "third"], ["requeue", "replace"])
+
+
+def test_a_replaced_call_that_never_failed_is_not_kept():
+    log_in = admin_tasks.log_in.using(job_key="ann", if_exists="replace")
+    log_in.enqueue("ann", SECRET)
+    Job.objects.hold()
+
+    log_in.enqueue("ann", "second")
+
+    assert [entry.action for entry in Job.objects.get().history_entries] == ["hold"]
 
 
 def test_a_history_full_of_edits_stops_growing_and_then_hides_all_errors(shown):
