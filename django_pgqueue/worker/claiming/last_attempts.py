@@ -1,0 +1,51 @@
+"""
+Limit how many jobs on their last attempt a child holds without having started them: one per slot.
+
+If the whole worker is lost, nothing shows which of its jobs had started, so all of those become dead letters.
+
+A claim's size is chosen before its jobs are known. The child therefore sizes it by the last claim, and releases any
+surplus with its next transaction. A child that finds no last attempts is not limited at all.
+"""
+
+from collections import deque
+from collections.abc import Sequence
+from math import inf
+
+from django_pgqueue.core.outcomes import ClaimedJob
+
+
+class LastAttempts:
+    """*unfinished* is always the number of jobs that are running or waiting for one of the *slots*."""
+
+    def __init__(self, slots: int) -> None:
+        self._slots = slots
+        self._kept_count = 0  # of all jobs so far
+        self._positions: deque[int] = deque()  # among those, of the last attempts that may still be waiting
+        self._safe_size = inf  # of a claim that is unlikely to have more last attempts than there are slots
+
+    def max_claim(self, unfinished: int) -> float:
+        """Return the most jobs to claim now. It is never less than the number of free slots."""
+        room = self._room(unfinished)
+        return self._safe_size * room / self._slots if 2 * room >= self._slots else 0  # Small claims cost as much.
+
+    def keep(self, jobs: Sequence[ClaimedJob], unfinished: int) -> int:
+        """Record a claim of *jobs*. Return how many of the first to keep, which is at least one."""
+        last = [index for index, job in enumerate(jobs) if job.attempts >= job.max_attempts]
+        count = len(jobs)
+        if last:
+            room = max(self._room(unfinished), 1)
+            # A surplus may be the beginning of a mailing, so the jobs before it say nothing about the next claim.
+            count, sample = (last[room], count - last[0]) if len(last) > room else (count, count)
+            self._positions.extend(self._kept_count + index for index in last[:room])
+            self._safe_size = self._slots * max(sample / len(last) / 2, 1)  # Half, because their spacing varies.
+        else:
+            self._safe_size = max(self._safe_size, 2 * count)
+        self._kept_count += count
+        return count
+
+    def _room(self, unfinished: int) -> int:
+        """Return how many more last attempts may wait. Jobs start in the order of their claims."""
+        first_waiting = self._kept_count - max(unfinished - self._slots, 0)
+        while self._positions and self._positions[0] < first_waiting:
+            self._positions.popleft()
+        return self._slots - len(self._positions)
