@@ -134,6 +134,30 @@ def test_ticks_without_overlap_are_skipped_if_the_first_job_does_not_finish():
     assert (jobs().count(), progress("by hand").skipped_for) == (1, "overlap")
 
 
+def test_with_missed_all_those_ticks_are_left_to_a_later_run():
+    make_schedule(every_seconds=3_600, missed="all")
+    run_schedules()
+    first = make_tick("by hand", ago=180 * MINUTE)
+
+    for count in (1, 2):
+        run_schedules()
+        assert (jobs().count(), progress("by hand").next_at) == (count, first + count * 60 * MINUTE)
+        jobs().update(status="done", finished_at=timezone.now())
+
+
+def test_a_run_enqueues_its_ticks_and_ends_although_schedules_keep_changing():
+    make_schedule(every_seconds=3_600)
+    run_schedules()
+    make_tick("by hand")
+
+    with SchedulingWorker("run", {}, burst=True, schedules=True) as worker:
+        for number in range(4):
+            make_schedule(name=f"customer {number}", every_seconds=RARELY_SECONDS)
+            pause = worker.scheduler.run_once()
+
+    assert jobs().count() == 1 and not isinstance(pause, Unfinished)
+
+
 def test_a_long_job_delays_no_ticks_but_those_of_its_own_schedule():
     make_schedule(every_seconds=3_600, name="serial", queue_name="slow")
     make_schedule(every_seconds=3_600, name="parallel", overlap=True)
