@@ -104,7 +104,7 @@ def test_a_failure_that_the_tracer_has_missed_is_reported_once(app, cause, timeo
     Job.objects.update(status="failed", finished_at=Now(), attempts=1, last_error="lost", timeout=timeout)
     Job.objects.filter(pk=job.pk).update(claim_version=1, metadata=job.metadata | {jobs.STARTED: 1})
     make_attempt(job, error_class=f"{cause.__module__}.{cause.__name__}")
-    task_result = conf.get_options().task_backend.get_result(str(job.pk))
+    task_result = conf.get_options().task_backend.get_result(job.result_id)
 
     with recording(signals.task_failure) as calls:
         for _ in range(2):
@@ -113,15 +113,35 @@ def test_a_failure_that_the_tracer_has_missed_is_reported_once(app, cause, timeo
     assert (repr(result.result), len(calls), other.state) == (repr(error), 1 if error else 0, "PENDING")
 
 
+@pytest.fixture
+def beat_entry(app):
+    app.conf.beat_schedule = {"hourly": {"task": tasks.now.name, "schedule": 3_600}}
+
+
+@pytest.mark.usefixtures("beat_entry")
+def test_celery_beat_exits_if_workers_run_its_entries_too(app):
+    with pytest.raises(SystemExit, match=r"would run twice\. Stop celery beat"):
+        signals.beat_init.send(Mock(app=app))
+
+
+@pytest.mark.usefixtures("beat_entry")
 @pytest.mark.parametrize(
-    "changes", [{}, {"broker_url": "memory://"}, {"broker_transport_options": {"schedules": False}}]
+    ("changes", "options"),
+    [
+        ({"broker_url": "memory://"}, {}),
+        ({"broker_transport_options": {"schedules": False}}, {}),
+        ({"beat_schedule": {}}, {}),
+        ({}, {"RUN_SCHEDULES": False}),
+    ],
 )
-def test_celery_beat_is_warned_only_if_workers_run_its_entries_too(app, caplog, changes):
+def test_celery_beat_starts_if_it_is_the_only_sender(app, settings, changes, options):
     app.conf.update(changes)
+    default = settings.TASKS["default"]
+    settings.TASKS = {"default": {**default, "OPTIONS": default.get("OPTIONS", {}) | options}}
 
-    signals.beat_init.send(Mock(app=app))
+    responses = signals.beat_init.send(Mock(app=app))
 
-    assert ("will run twice" in caplog.text) == (not changes)
+    assert (lifecycle.stop_redundant_beat, None) in responses
 
 
 @pytest.mark.parametrize("name", ["on_after_configure", "on_after_finalize"])
