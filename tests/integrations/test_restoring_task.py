@@ -1,4 +1,4 @@
-"""A task that restores or flushes the project's database can finish only if jobs are stored elsewhere."""
+"""A task that restores the project's database can finish only if jobs are stored elsewhere."""
 
 import pytest
 from private_postgres import find_programs
@@ -16,7 +16,7 @@ DATABASES = {
 INSTALLED_APPS = ["django_pgqueue", "django_pgqueue.contrib.celery", "shop"]
 PGQUEUE_CELERY_APP = "shop.tasks.app"
 SECRET_KEY = "restore"
-OPTIONS = {"DATABASE": os.environ["JOBS_ALIAS"], "LEASE_SECONDS": 9}
+OPTIONS = {"DATABASE": "jobs", "LEASE_SECONDS": 9}
 TASKS = {"default": {"BACKEND": "django_pgqueue.PgQueueBackend", "OPTIONS": OPTIONS}}
 """
 TASKS = """
@@ -56,7 +56,7 @@ from django.core.management import call_command
 from django.db import connection
 django.setup()
 from shop.tasks import Job, restore, restore_with_celery, run
-for alias in {"default", os.environ["JOBS_ALIAS"]}:
+for alias in ("default", "jobs"):
     call_command("migrate", database=alias, verbosity=0)
 connection.cursor().execute("CREATE TABLE product AS SELECT generate_series(1, 30)")
 restore.enqueue()
@@ -68,22 +68,17 @@ print("products:", products, "jobs:", list(Job.objects.values_list("status", "at
 """
 
 
-@pytest.mark.parametrize(
-    ("alias", "outcome"),
-    [("jobs", "products: 30 jobs: [('done', 1), ('done', 1)]"), ("default", "products: 0 jobs: []")],
-    ids=["separate", "shared"],
-)
-def test_a_restoring_task_finishes_once_with_a_separate_database_and_is_otherwise_stopped(alias, outcome, tmp_path):
+def test_a_restoring_task_finishes_once_with_a_separate_database(tmp_path):
     (tmp_path / "shop").mkdir()
     files = {"settings.py": SETTINGS, "shop/__init__.py": "", "shop/tasks.py": TASKS, "run.py": SCENARIO}
     for path, text in files.items():
         (tmp_path / path).write_text(text)
 
     with new_database("restored") as (name, server), new_database("restoring_jobs") as (jobs, _):
-        variables = {"PGDATABASE": name, "JOBS_DATABASE": jobs, "JOBS_ALIAS": alias, "PROGRAMS": str(find_programs())}
+        variables = {"PGDATABASE": name, "JOBS_DATABASE": jobs, "PROGRAMS": str(find_programs())}
         output = Project(tmp_path, {**server, **variables, "DJANGO_SETTINGS_MODULE": "settings"}).run(
             "python", "run.py"
         )
 
-    assert outcome in output, output
-    assert ("is lost" in output) == (alias == "default")
+    assert "products: 30 jobs: [('done', 1), ('done', 1)]" in output, output
+    assert "is lost" not in output

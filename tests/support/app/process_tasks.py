@@ -5,10 +5,14 @@ import ctypes
 import logging
 import os
 import signal
+import subprocess
 import threading
 import time
 
-from django_pgqueue import task
+from django.core.management import call_command
+from django.core.management.commands import flush
+
+from django_pgqueue import consume_once, once, task
 
 from .models import Mark
 
@@ -89,3 +93,34 @@ def leave_loop_running():
 def query_and_report_pid():
     Mark.objects.count()
     return os.getpid()
+
+
+@task(backoff="1h")
+def start_programs(name):
+    """Start a program in each way, mark its process id and this one's, and wait."""
+    sleep = ["/bin/sleep", "600"]
+    if not (fork := os.fork()):
+        time.sleep(600)
+        os._exit(0)
+    programs = {
+        "plain": subprocess.Popen(sleep),
+        "environment": subprocess.Popen(sleep, env={}),
+        "group": subprocess.Popen(sleep, process_group=0),
+        "server": subprocess.Popen(sleep, start_new_session=True),
+    }
+    pids = {"fork": fork} | {kind: program.pid for kind, program in programs.items()}
+    pids["orphan"] = int(subprocess.check_output("sleep 600 > /dev/null & echo $!", shell=True))
+    Mark.objects.bulk_create(Mark(note=f"{name} {kind} {pid}") for kind, pid in {**pids, "child": os.getpid()}.items())
+    time.sleep(600)
+
+
+@task(max_attempts=1)
+def reset_site():
+    def welcome():
+        once("welcome:1", lambda: Mark.objects.create(note="once").pk)
+        with consume_once("order-1", consumer="welcome") as is_new:
+            Mark.objects.create(note=f"consumed {is_new}")
+
+    welcome()
+    call_command(flush.Command(), interactive=False)  # Django's own, which the tests replace
+    welcome()
