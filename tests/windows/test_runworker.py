@@ -27,7 +27,7 @@ def outcomes(result):
 def test_reload_survives_a_syntax_error_at_the_start_and_later(manage, site):
     models = site / "shop/models.py"
     models.write_text("VERSION =")
-    worker = manage("runworker", "--reload")
+    worker = manage("runworker", "--concurrency=4", "--reload")
     worker.wait_for("Waiting for a code change")
 
     models.write_text("VERSION = 2")
@@ -53,7 +53,7 @@ def test_a_burst_runs_every_kind_of_task(manage, flags):
     tasks.from_celery.delay("celery")
     described = tasks.describe.enqueue()
 
-    worker = manage("runworker", "--burst", *flags.split())
+    worker = manage("runworker", "--burst", "--concurrency=4", *flags.split())
 
     assert worker.wait() == 0
     assert sorted(tasks.marks()) == ["async", "atomic", "celery", "dependent", "sync"]
@@ -73,7 +73,7 @@ def test_the_health_port_answers(manage):
 
     with socket.create_server(("127.0.0.1", 0)) as unused:
         port = unused.getsockname()[1]
-    worker = manage("runworker", f"--health-port={port}")
+    worker = manage("runworker", "--concurrency=4", f"--health-port={port}")
     worker.wait_for("is ready")
 
     wait_until(lambda: status() == 200)
@@ -83,7 +83,7 @@ def test_the_health_port_answers(manage):
 
 def test_a_worker_obeys_limits_and_schedules_and_recovers_from_a_crash(manage):
     Schedule.for_task(tasks.describe, name="often", every=1).save()
-    manage("runworker", "--processes=2").wait_for("is ready", 2)
+    manage("runworker", "--concurrency=4", "--processes=2").wait_for("is ready", 2)
 
     limited = [tasks.limited.enqueue() for _ in range(4)]
     assert {finished(each).status for each in limited} == {"done"}
@@ -97,7 +97,7 @@ def test_timeouts_stop_tasks_and_say_where_they_were(manage):
     calls = [(tasks.wait_for, "never"), (tasks.slow_query,), (tasks.slow_coroutine,), (tasks.hang,)]
     results = [task.using(timeout=3, max_attempts=1).enqueue(*arguments) for task, *arguments in calls]
 
-    manage("runworker", "--grace=2")
+    manage("runworker", "--concurrency=4", "--grace=2")
 
     for result in results:
         assert (finished(result).status, outcomes(result)) == ("failed", ["timeout"])
@@ -126,7 +126,7 @@ def test_a_running_job_shows_its_stack_and_can_be_cancelled(manage):
 @pytest.mark.parametrize(("presses", "code", "job"), [(1, 0, ("done", 1)), (2, 3, ("pending", 0))])
 def test_ctrl_c_lets_a_job_finish_and_a_second_one_releases_it(manage, presses, code, job):
     tasks.wait_for.enqueue("go on")
-    worker = manage("runworker", "--grace=600")
+    worker = manage("runworker", "--concurrency=4", "--grace=600")
     worker.wait_for("is ready")
     wait_until(tasks.marks)
 
