@@ -31,7 +31,7 @@ MAX_LOOKUPS = 3  # of errors without such jobs, each for half a second
 
 
 def errors(job_admin: ModelAdmin, request: HttpRequest, using: str, counted: Counted) -> Iterator[tuple[str, str]]:
-    """Yield a title and a text for each fingerprint in the URL, if possible from one of the *counted* jobs."""
+    """Yield titles and texts for each fingerprint in the URL, if possible from one of the *counted* jobs."""
     if not request.GET.get("fingerprint"):
         return
     fingerprints = request.GET["fingerprint"].split(",")
@@ -48,7 +48,9 @@ def errors(job_admin: ModelAdmin, request: HttpRequest, using: str, counted: Cou
     calls = visible_calls(job_admin, request, [job_id for job_id, _, _ in examples])
     for job_id, error_class, message in examples:
         shown = Truncator(calls[job_id].scrub(message)).chars(SHOWN_MESSAGE_CHARS) if job_id in calls else ""
-        yield gettext("error"), ": ".join(filter(None, [error_class.removeprefix("builtins."), shown]))
+        yield gettext("error"), error_class.removeprefix("builtins.")
+        if shown:  # The other jobs with this fingerprint may have other messages.
+            yield gettext("example of a message"), shown
 
 
 def command_html(changelist: JobChangeList, action_name: str) -> str:

@@ -158,7 +158,7 @@ def test_effects_that_hold_jobs_are_answered_together(admin, in_doubt):
         "2 outcomes were recorded.",
         "1 effect was skipped because",
     ]
-    assert list(Effect.objects.order_by("pk").values_list("result", flat=True)) == [None, 7, 7, None]
+    assert [Effect.objects.get(pk=effect.pk).result for effect in in_doubt] == [None, 7, 7, None]
     assert (Job.objects.filter(status="pending").count(), LogEntry.objects.count()) == (2, 2)
 
 
@@ -171,7 +171,7 @@ def test_only_the_selected_effects_that_are_in_doubt_are_answered(admin, in_doub
 
     submit_form(page, answer="happened", result="7")
 
-    assert Effect.objects.get(status="happened") == in_doubt[2]
+    assert Effect.objects.exclude(token="").get(status="happened") == in_doubt[2]
 
 
 def test_a_page_links_to_the_jobs_that_its_effect_still_holds(admin, in_doubt):

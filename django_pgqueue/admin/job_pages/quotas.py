@@ -29,6 +29,7 @@ class QuotaRow(NamedTuple):
     name: str
     rate: str
     pause_ends: str
+    pause_version: str
     next_turn: str
     backlog_ends: str
 
@@ -60,18 +61,27 @@ def _row(state: Any) -> QuotaRow:
         name=state.name,
         rate=gettext("%(count)s per %(time)s") % rate,
         pause_ends=relative_time(state.paused_until, state.now) if is_paused else "",
+        pause_version=_pause_version(state),
         next_turn=relative_time(max(state.free_at, state.now), state.now),
         backlog_ends=relative_time(state.busy_until, state.now) if has_backlog else "",
     )
 
 
+def _pause_version(state: QuotaState) -> str:
+    return state.paused_until.isoformat() if state.paused_until else ""
+
+
 def resume(model_admin: ReadOnlyAdmin, request: HttpRequest) -> HttpResponse:
     if not request.user.has_perm(RESUME_PERMISSION):
         raise PermissionDenied
-    name = ""  # the form has the id, because browsers change line breaks in values
+    name, version = "", ""  # the form has the id, because browsers change line breaks in values
     with suppress(ValueError, QuotaState.DoesNotExist):
-        name = QuotaState.objects.using(model_admin.database).get(pk=int(request.POST.get("quota", ""))).name
-    if name and quotas.resume(partial(fetch, connections[model_admin.database]), name):
+        state = QuotaState.objects.using(model_admin.database).get(pk=int(request.POST.get("quota", "")))
+        name, version = state.name, _pause_version(state)
+    if version and request.POST.get("shown", version) != version:
+        text = gettext("The quota was not resumed, because it was paused again after you opened the page.")
+        model_admin.message_user(request, text, messages.WARNING)
+    elif name and quotas.resume(partial(fetch, connections[model_admin.database]), name):
         text = gettext("The quota “%(name)s” was resumed. Jobs that it has snoozed keep their times.")
         model_admin.message_user(request, text % {"name": name}, messages.SUCCESS)
     else:

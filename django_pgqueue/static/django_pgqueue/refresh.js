@@ -18,6 +18,7 @@ document.addEventListener('DOMContentLoaded', () => {
     const storageKey = `django_pgqueue.refresh ${location.pathname}`;
     let isPaused = isOptional && !sessionStorage.getItem(storageKey);
     let timer = null;
+    let submittedAt = -Infinity;
 
     const isCounterpart = (current, fresh) => current.nodeName === fresh.nodeName && current.id === fresh.id;
 
@@ -96,7 +97,9 @@ document.addEventListener('DOMContentLoaded', () => {
 
     function isInUse() {
         const isTyping = document.activeElement?.matches('input:not([type=checkbox]), select, textarea');
-        return isTyping || live.querySelector('.action-select:checked, .pgqueue-menu[open]');
+        // The server recognizes the second click of a double click by the form's token, which a refresh replaces.
+        const isSubmitting = performance.now() - submittedAt < 30_000;
+        return isTyping || isSubmitting || live.querySelector('.action-select:checked, .pgqueue-menu[open]');
     }
 
     function showState(state) {
@@ -142,6 +145,7 @@ document.addEventListener('DOMContentLoaded', () => {
         showState(isPaused ? 'paused' : 'on');
         refresh();
     });
+    document.addEventListener('submit', () => (submittedAt = performance.now()));
     document.addEventListener('visibilitychange', refresh);
     showState(isPaused ? 'paused' : 'on');
     controls.hidden = false;
