@@ -30,7 +30,7 @@ DATABASES = {"default": {"ENGINE": "django.db.backends.postgresql", "NAME": %r}}
 @pytest.mark.system
 @pytest.mark.django_db
 def test_the_example_runs_in_a_new_project(tmp_path):
-    settings, task, call = blocks(README, "python")
+    task, call, settings = blocks(README, "python")
     migrate, runworker = blocks(README, "sh")[-1].text.splitlines()
     with new_database("readme") as (name, server):
         project = Project(tmp_path, {**server, "PYTHONPATH": str(ROOT)})
