@@ -6,7 +6,7 @@ import random
 import socket
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass
 
 import psycopg
 
@@ -42,7 +42,7 @@ class WorkerReporter:
     stats_writer: StatsWriter
     failing_routines: Callable[[], dict[str, str]]
     read_loop_ok_at: Callable[[], float]
-    _loop_ok_at: float = field(default_factory=lambda: clock.now())
+    _loop_ok_at: float = 0.0  # until every control loop has run
     # According to the last report.
     _was_claiming: bool = True
     _was_admitting: bool = True
@@ -50,7 +50,10 @@ class WorkerReporter:
     @property
     def is_outdated(self) -> bool:
         """Whether something has changed that shouldn't wait for the next regular report."""
-        return self._is_claiming() != self._was_claiming or self._is_admitting() != self._was_admitting
+        has_become_ready = not self._loop_ok_at and self.read_loop_ok_at() > 0
+        return (
+            has_become_ready or self._is_claiming() != self._was_claiming or self._is_admitting() != self._was_admitting
+        )
 
     def report(self) -> float:
         """Write the row. Return the seconds until the next report."""
@@ -68,7 +71,7 @@ class WorkerReporter:
             queues=str(config.queues),
             serves=dump_jsonb(asdict(config.queues)),
             concurrency=config.slots,
-            seconds_since_loop=clock.now() - self._loop_ok_at,
+            seconds_since_loop=clock.now() - self._loop_ok_at if self._loop_ok_at else None,
             max_connections=config.connections,
             drained_at=self.drain.drained_at,
             is_claiming=self._is_claiming(),
