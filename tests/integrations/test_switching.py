@@ -134,7 +134,7 @@ def environment():
         pytest.param(CELERY, block(CELERY, "sh", "runworker"), id="Celery"),
         *(pytest.param(CELERY, each, id=f"Celery's table {n}") for n, each in enumerate(commands_in_celerys_table())),
         pytest.param(OTHERS, block(OTHERS, "sh", "runworker --concurrency"), id="RQ"),
-        pytest.param(OTHERS, block(OTHERS, "sh", "--max-jobs"), id="django-q2"),
+        pytest.param(OTHERS, block(OTHERS, "sh", "--max-jobs 500"), id="django-q2"),
     ],
 )
 def test_a_worker_command_shares_one_import_through_a_replacement_and_a_shutdown(tmp_path, environment, page, command):

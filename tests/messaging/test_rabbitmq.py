@@ -257,7 +257,15 @@ from django.db import models
 class Parcel(models.Model):
     order_id = models.IntegerField()
 """
-CONSUME = "import os; from shipping.consumer import consume; consume(os.environ['BROKER_URL'])"
+# As on the page, the URL has no password.
+CONSUME = """
+import os
+from urllib.parse import urlsplit
+from shipping.consumer import consume
+
+password = urlsplit(os.environ["BROKER_URL"]).password
+consume(os.environ["BROKER_URL"].replace(f":{password}@", "@"), password)
+"""
 SHIPPED = "print(*Parcel.objects.order_by('pk').values_list('order_id', flat=True))"
 
 
