@@ -6,6 +6,7 @@ from django.utils.safestring import SafeString
 
 from .jobs import find_job
 from .models import Order
+from .tasks import send_receipt
 
 
 @admin.register(Order)
@@ -22,7 +23,7 @@ class OrderAdmin(admin.ModelAdmin):
         return reverse("order", args=[order.pk])
 
     def receipt_job(self, order: Order) -> SafeString | str:
-        receipt = find_job(order.receipt_id).result
+        receipt = find_job(send_receipt, order.receipt_id).result
         if receipt is None:
             return "-"
         url = reverse("admin:django_pgqueue_job_change", args=[receipt.job_id])

@@ -64,8 +64,8 @@ def import_detail(request: HttpRequest, import_id: int) -> HttpResponse:
 
 def _progress(unfinished: Import) -> dict[str, Any]:
     """Return the template's context for an import that has no summary yet."""
-    parts = [find_job(str(part_id)) for part_id in unfinished.part_ids]
-    summary = find_job(unfinished.summary_id)
+    parts = [find_job(import_part, str(part_id)) for part_id in unfinished.part_ids]
+    summary = find_job(summarize_import, unfinished.summary_id)
     done, jobs = 0, {}
     for before, part in zip(range(0, unfinished.row_count, PART_ROWS), parts, strict=True):
         size = min(PART_ROWS, unfinished.row_count - before)

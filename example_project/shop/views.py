@@ -67,5 +67,5 @@ def place_order(submission_key: UUID, values: dict[str, Any], card: str) -> tupl
 def order_detail(request: HttpRequest, order_id: int) -> HttpResponse:
     """Show an order and the status of its receipt job."""
     order = get_object_or_404(Order, pk=order_id)
-    receipt, status = find_job(order.receipt_id)
+    receipt, status = find_job(send_receipt, order.receipt_id)
     return render(request, "shop/order.html", {"order": order, "receipt": receipt, "status": status})
