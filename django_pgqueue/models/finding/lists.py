@@ -100,7 +100,7 @@ def _scan(reader: Reader, limit: int | None, reach: Reach, find: Finder, are_row
     # The newest jobs often fill a list, and then the backlog needn't be read. That slice is extra.
     tries_table = strategy.has_candidates and limit is not None and _has_large_backlog(analysis)
     while start is not None:
-        if tries_table or not reader.strategy.has_candidates or reader.strategy is Strategy.EVERY_ID:
+        if tries_table or not strategy.has_candidates or reader.takes_every_id:
             part = _slice(reader, start, slice_rows)
             searched, tries_table = searched + (0 if tries_table else slice_rows), False
         else:

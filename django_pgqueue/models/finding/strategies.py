@@ -26,7 +26,6 @@ class Strategy(Enum):
     PROJECTS_INDEX = auto()
     TASK = auto()
     TABLE = auto()
-    EVERY_ID = auto()
 
     @property
     def has_candidates(self) -> bool:
@@ -59,9 +58,6 @@ def choose(
 
     Actions and ``pgqueue list`` pass *first_read*, and the admin's lists pass *only_newest* until the user searches on.
     Then they are timed, and so is a confirmation's count by error.
-
-    EVERY_ID is never chosen here. The reader changes to it, and takes each remaining job for a candidate, after a
-    statement timeout or if more than MAX_KEPT_IDS candidates aren't done.
     """
     is_by_error = analysis.filters_by_error and analysis.statuses <= {Status.FAILED} and not analysis.is_selective
     if is_by_error and (only_newest or is_timed):
