@@ -35,16 +35,16 @@ def make_hidden_jobs():
     dependency = admin_tasks.book.using(queue_name="slow").enqueue("private-dependency", 1)
     visible = admin_tasks.notify_merchant.using(depends_on=[dependency]).enqueue(7)
     admin_tasks.book.using(queue_name="slow", depends_on=[visible]).enqueue("private-dependent", 1)
-    Job.objects.filter(pk=dependency.id).update(
+    Job.objects.filter(pk=dependency.job_id).update(
         status="failed", attempts=1, finished_at=now, last_error="private-error"
     )
-    make_attempt(Job(pk=dependency.id), message="private-message", traceback="private-traceback", ended_at=now)
+    make_attempt(Job(pk=dependency.job_id), message="private-message", traceback="private-traceback", ended_at=now)
 
     refused = make_job(**HIDDEN)
     [(version,)] = run_sql("SELECT xmin::text FROM django_pgqueue_job WHERE id = %s", [refused.pk])
     worker.refused = {refused.pk: {"row": version, "reason": "private-row"}}
     worker.save()
-    return Job.objects.get(pk=visible.id)
+    return Job.objects.get(pk=visible.job_id)
 
 
 def follow_links(client, *addresses):
