@@ -28,7 +28,7 @@ def outlast(context):
 
 
 def _mark_start(context):
-    Mark.objects.create(note=f"{context.task_result.id} {context.attempt}")
+    Mark.objects.create(note=f"{context.task_result.job_id} {context.attempt}")
 
 
 def _has_started(job):
