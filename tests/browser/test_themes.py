@@ -242,4 +242,4 @@ def test_the_pages_of_effects_are_usable(visitor, page, shop):
     visitor.show("effect", f"{APP}effect/{effect.pk}/change/")
     page.get_by_label("It happened").check()
     visitor.save()
-    assert Effect.objects.get().status == "happened"
+    assert Effect.objects.get(pk=effect.pk).status == "happened"
