@@ -27,7 +27,7 @@ for name in TENANTS:
         note_order_atomically.enqueue(f"{name} atomic")
         leave_schema.enqueue(name)
         schema_result = report_schema.enqueue()
-Job.objects.filter(pk=schema_result.id).update(metadata=None)  # like the job of a schedule
+Job.objects.filter(pk=schema_result.job_id).update(metadata=None)  # like the job of a schedule
 subprocess.run(
     [sys.executable, "-m", "django", "runworker", "--burst", "--concurrency", "1"], check=True, stdout=sys.stderr
 )
