@@ -1,1 +1,1 @@
-"""Optional apps that use only the public API. Start with `celery`."""
+"""Optional apps that use only the public API: `celery` and `mail`."""

@@ -1,0 +1,1 @@
+"""The app ``django_pgqueue.contrib.mail``."""

@@ -1,0 +1,1 @@
+"""The settings and the alerts of the workers that these tests start."""

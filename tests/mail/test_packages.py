@@ -1,0 +1,30 @@
+"""The app with the real Anymail and django-tenants. The project is in scenario.py."""
+
+import json
+import shutil
+
+import pytest
+
+from tests.support.documents import ROOT
+from tests.support.packages import programs_with
+from tests.support.projects import Project, new_database
+
+from .helpers import GONE
+
+
+@pytest.mark.package
+@pytest.mark.django_db
+def test_a_tenants_message_reaches_a_provider_as_anymail_would_have_sent_it(tmp_path):
+    shutil.copy(ROOT / "tests" / "mail" / "scenario.py", tmp_path)
+    shutil.copytree(ROOT / "tests" / "integrations" / "tenant_site" / "customers", tmp_path / "customers")
+    with new_database("anymail") as (name, server):
+        variables = {**server, "DATABASE_NAME": name, "no_proxy": "127.0.0.1"}
+        project = Project(tmp_path, variables, programs_with("django-anymail", "django-tenants"))
+        seen = json.loads(project.run("python", "scenario.py").splitlines()[-1])
+
+    queued, requeued, direct = seen["requests"]
+    assert queued == direct and queued["message"]["merge_vars"] and queued["message"]["images"]
+    assert [each["email"] for each in requeued["message"]["to"]] == [GONE]
+    assert [status for status, _ in seen["jobs"]] == ["failed", "cancelled"]
+    assert f"Mandrill reports the status 'rejected' (for {GONE})" in seen["jobs"][0][1]
+    assert (seen["before"], seen["is_refused"], seen["stored"], seen["schemas"][:3]) == (0, True, 0, ["blue"] * 3)

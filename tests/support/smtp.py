@@ -1,0 +1,93 @@
+"""An SMTP server on loopback that accepts, greylists, rejects or hangs, depending on the recipient."""
+
+import email
+import email.policy
+import socketserver
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import NamedTuple
+
+HANG = "hang"
+
+
+class Received(NamedTuple):
+    sender: str
+    recipients: list[str]
+    content: bytes
+
+    @property
+    def message(self) -> email.message.EmailMessage:
+        return email.message_from_bytes(self.content, policy=email.policy.default)
+
+
+class Server(socketserver.ThreadingTCPServer):
+    """
+    *replies* has the reply for an address, a command such as "QUIT", the "greeting", or the "." that ends a message.
+
+    After the reply HANG, the session is silent until the client disconnects. A message counts as received even so.
+    """
+
+    daemon_threads = True
+
+    def __init__(self) -> None:
+        super().__init__(("127.0.0.1", 0), Session)
+        self.port = self.server_address[1]
+        self.replies = {"grey@example.com": "450 Greylisted", "gone@example.com": "550 No such user"}
+        self.received: list[Received] = []
+        self.asked: list[str] = []  # the address of every RCPT command
+        self.sessions = 0
+
+    @property
+    def recipients(self) -> list[str]:
+        return [address for each in self.received for address in each.recipients]
+
+
+class Session(socketserver.StreamRequestHandler):
+    disable_nagle_algorithm = True
+    server: Server
+
+    def handle(self) -> None:
+        self.server.sessions += 1
+        self.sender, self.accepted = "", []
+        with suppress(ConnectionError):
+            self.reply(self.server.replies.get("greeting", "220 test"))
+            for line in self.rfile:
+                self.reply(self.answer(line[:4].upper().decode(), line.partition(b"<")[2].partition(b">")[0].decode()))
+
+    def answer(self, command: str, address: str) -> str:
+        reply = self.server.replies.get(address or command, "221 Bye" if command == "QUIT" else "250 OK")
+        if command == "MAIL":
+            self.sender, self.accepted = address, []
+        elif command == "RCPT":
+            self.server.asked.append(address)
+            self.accepted += [address] if reply.startswith("250") else []
+        elif command == "DATA":
+            return self.receive() if self.accepted else "554 No valid recipients"
+        return reply
+
+    def receive(self) -> str:
+        self.reply("354 Go on")
+        lines = iter(lambda: self.rfile.readline() or b".\r\n", b".\r\n")
+        content = b"".join(line.removeprefix(b".") for line in lines)
+        if (reply := self.server.replies.get(".", "250 OK")) in ("250 OK", HANG):
+            self.server.received.append(Received(self.sender, self.accepted, content))
+        return reply
+
+    def reply(self, text: str) -> None:
+        if text == HANG:
+            self.rfile.read()
+        else:
+            self.wfile.write(f"{text}\r\n".encode())
+
+
+@contextmanager
+def smtp_server() -> Iterator[Server]:
+    with Server() as server:
+        thread = threading.Thread(target=server.serve_forever, args=[0.005])
+        thread.start()
+        try:
+            yield server
+        finally:
+            server.shutdown()
+            thread.join()
