@@ -44,7 +44,7 @@ def ordered(note):
 @task
 def effect(note):
     with transaction.atomic():
-        return _work(once(note, str, note), None)
+        return _work(once(note, str, note, unknown="repeat"), None)
 
 
 @task
