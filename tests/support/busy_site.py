@@ -44,6 +44,7 @@ def fill():
             is_claiming=True,
             started_at=now - timedelta(hours=9),
             seen_at=now + timedelta(minutes=4),  # alive for the whole test, but not taken for a change of the clock
+            turned_at=now + timedelta(minutes=4),
         )
     paths = list(TASKS)
     for worker, task, seconds in (
