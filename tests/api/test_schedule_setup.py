@@ -111,6 +111,15 @@ def test_repeating_the_setup_leaves_a_schedule_disabled(set_up_schedule):
     assert not set_up_schedule(ordered, "report", "@daily", args=[1]).is_enabled
 
 
+@pytest.mark.parametrize("is_enabled", [False, True])
+def test_repeating_the_setup_applies_an_explicit_is_enabled(set_up_schedule, is_enabled):
+    set_up_schedule(ordered, "report", every=RARELY, args=[1], is_enabled=not is_enabled)
+
+    schedule = set_up_schedule(ordered, "report", every=RARELY, args=[1], is_enabled=is_enabled)
+
+    assert (Schedule.objects.get().is_enabled, len(schedule.next_runs(2))) == (is_enabled, 2 * is_enabled)
+
+
 def test_a_schedule_without_a_queue_cannot_be_run_by_hand(admin, pgqueue):
     schedule = create_by_hand("no queue")
 

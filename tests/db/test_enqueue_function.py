@@ -13,7 +13,7 @@ from django_pgqueue.db.base import CHANNEL
 from django_pgqueue.models import Effect, Job
 from django_pgqueue.testing import run_jobs
 from tests.support.app import option_tasks as tasks
-from tests.support.documents import DOCS, blocks, code, column
+from tests.support.documents import DOCS, block_with, blocks, code, column
 from tests.support.helpers import InThread, actor, fall_asleep, run_sql, sql, wait_for_waiter, wait_patiently
 from tests.support.workers import wait_for_status
 
@@ -145,6 +145,22 @@ class TestTransactions:
 
             assert [each.payload for each in worker.notifies(timeout=60, stop_after=1)] == ["email"]
         assert list(Job.objects.values_list("kwargs", "queue_name")) == [({"order_id": 3}, "email")]
+
+    def test_a_wrapper_lets_only_its_grantee_enqueue_only_its_task(self, role):
+        run_sql(block_with("howto/sql.md", "SECURITY DEFINER").text.replace("TO billing", f"TO {role}"))
+        try:
+            with actor() as producer:
+                sql(producer, f"SET ROLE {role}")
+                sql(producer, "SELECT request_receipt(7)")
+                with pytest.raises(psycopg.errors.InsufficientPrivilege, match="django_pgqueue_job"):
+                    sql(producer, *call())
+                run_sql(f"REVOKE EXECUTE ON FUNCTION request_receipt FROM {role}")
+                with pytest.raises(psycopg.errors.InsufficientPrivilege, match="request_receipt"):
+                    sql(producer, "SELECT request_receipt(8)")
+        finally:
+            run_sql("DROP FUNCTION request_receipt")
+
+        assert list(Job.objects.values_list("task_path", "kwargs")) == [("shop.tasks.send_receipt", {"order_id": 7})]
 
     def test_the_job_that_has_the_key_waits_for_the_commit(self):
         with actor() as producer, producer.transaction():

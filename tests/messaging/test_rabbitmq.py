@@ -16,7 +16,7 @@ from django_pgqueue.models import Job, JobAttempt, Pause
 from django_pgqueue.monitoring import health
 from django_pgqueue.testing import run_jobs
 from tests.support.app.worker_tasks import leave_mark
-from tests.support.documents import ROOT, blocks
+from tests.support.documents import ROOT, block_with, blocks
 from tests.support.helpers import run_sql, wait_until
 from tests.support.packages import programs_with
 from tests.support.projects import Project, new_database
@@ -349,7 +349,8 @@ def test_celery_runs_the_jobs_of_a_queue_once_each_under_their_ids(rabbit, proje
     second = project.run(*MANAGE, "shell", "-v0", "-c", ENQUEUE).strip()
     project.run(*MANAGE, "runworker", "--burst")
 
-    with project.running("celery", "-A", "mysite.celery", "worker", "-Q", "reports", "--concurrency", "1"):
+    export, worker = block_with("operations/scaling.md", "celery -A").text.splitlines()
+    with project.running("bash", "-c", f"{export}; exec {worker} --concurrency 1"):
         wait_until(lambda: f"{second} 7" in (tmp_path / "reports").read_text(), "Celery to run the last job")
 
     assert (tmp_path / "reports").read_text().splitlines() == [f"{first} 7 2030", f"{second} 7 2030"]

@@ -34,6 +34,15 @@ def test_a_group_is_stalled_only_with_an_overdue_job(lane_state, seconds):
     assert waiting_ids() == ([job_id] if seconds == HOUR else [])
 
 
+@pytest.mark.parametrize("is_overdue", [False, True])
+def test_a_group_that_waits_for_a_retry_is_stalled_only_if_that_is_overdue(is_overdue):
+    times = {"created_at": ago(3 * HOUR), "claimed_at": ago(2 * HOUR)}
+    member(RATE, "pending", attempts=1, available_at=ago(HOUR) if is_overdue else from_now(HOUR), **times)
+    job_id = member(RATE, available_at=ago(3 * HOUR))
+
+    assert waiting_ids() == ([job_id] if is_overdue else [])
+
+
 @pytest.mark.parametrize("state", ["idle", "has a due job", "is at its rate", "is paused"])
 def test_the_scheduled_jobs_of_a_group_that_is_not_stalled_are_not_read(state):
     enqueue_in([RATE] * 200, run_after=from_now(HOUR))
