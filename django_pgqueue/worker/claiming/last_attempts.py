@@ -1,7 +1,8 @@
 """
-Limit how many jobs on their last attempt a child holds without having started them: one per slot.
+Limit the jobs on their last attempt that a child holds to one per slot.
 
-If the whole worker is lost, nothing shows which of its jobs had started, so all of those become dead letters.
+If the whole worker is lost, nothing shows which of its jobs had started, so all of those become dead letters. The
+limit includes the jobs that slots have just taken, because their tasks may not have been called yet.
 
 A claim's size is chosen before its jobs are known. The child therefore sizes it by the last claim, and releases any
 surplus with its next transaction. A child that finds no last attempts is not limited at all.
@@ -20,13 +21,15 @@ class LastAttempts:
     def __init__(self, slots: int) -> None:
         self._slots = slots
         self._kept_count = 0  # of all jobs so far
-        self._positions: deque[int] = deque()  # among those, of the last attempts that may still be waiting
+        self._positions: deque[int] = deque()  # among those, of the last attempts that may not have started
         self._safe_size = inf  # of a claim that is unlikely to have more last attempts than there are slots
 
     def max_claim(self, unfinished: int) -> float:
         """Return the most jobs to claim now. It is never less than the number of free slots."""
         room = self._room(unfinished)
-        return self._safe_size * room / self._slots if 2 * room >= self._slots else 0  # Small claims cost as much.
+        if 2 * room < self._slots:  # Wait for more room, because a small claim costs as much as a large one.
+            return max(self._slots - unfinished, 0)
+        return self._safe_size * room / self._slots
 
     def keep(self, jobs: Sequence[ClaimedJob], unfinished: int) -> int:
         """Record a claim of *jobs*. Return how many of the first to keep, which is at least one."""
@@ -44,8 +47,7 @@ class LastAttempts:
         return count
 
     def _room(self, unfinished: int) -> int:
-        """Return how many more last attempts may wait. Jobs start in the order of their claims."""
-        first_waiting = self._kept_count - max(unfinished - self._slots, 0)
-        while self._positions and self._positions[0] < first_waiting:
+        """Return how many more last attempts may be held. Jobs start in order, so only the newest ones count."""
+        while self._positions and self._positions[0] < self._kept_count - unfinished:
             self._positions.popleft()
         return self._slots - len(self._positions)

@@ -1,4 +1,4 @@
-"""A child holds at most one unstarted job on its last attempt per slot, because a lost worker would fail them all."""
+"""A child holds at most one job on its last attempt per slot, because a lost worker would fail them all."""
 
 import random
 from types import SimpleNamespace
@@ -22,7 +22,7 @@ def drain(jobs, slots=SLOTS, pace=MAX_BUFFERED):
         assert wanted >= slots - len(held)
         if claimed := jobs[:wanted]:
             count = prefetch.keep(claimed, len(held))
-            assert (held[slots:] + claimed[:count]).count(LAST) <= slots
+            assert (held + claimed[:count]).count(LAST) <= slots
             held, jobs = held + claimed[:count], jobs[count:]
             claims.append((len(claimed), len(claimed) - count))
         del held[:pace]
@@ -68,15 +68,14 @@ def test_a_surplus_is_released_by_the_next_transaction_and_keeps_its_place_and_i
 
 
 @pytest.mark.django_db(transaction=True)
-def test_while_the_slots_are_busy_one_more_job_waits_for_each(make_driver):
+def test_a_mailing_is_claimed_only_for_free_slots(make_driver):
     mailing = enqueue_jobs(100, max_attempts=1)
     driver = make_driver()
     driver.run_until(lambda: driver.claims_in_flight)
     driver.expect_short_jobs()
 
-    driver.run_until(lambda: len(driver.claims_in_flight) > SLOTS)
-    for _ in range(5):
-        driver.run_once()
+    driver.finish(1)
+    driver.run_until(lambda: mailing[SLOTS] in driver.ids_in_flight)
 
-    assert driver.ids_in_flight == set(mailing[: 2 * SLOTS])
-    assert Job.objects.filter(claim_version__gt=0).count() == 2 * SLOTS
+    assert driver.ids_in_flight == set(mailing[1 : SLOTS + 1])
+    assert Job.objects.filter(claim_version__gt=0).count() == SLOTS + 1
