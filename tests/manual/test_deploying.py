@@ -11,14 +11,11 @@ import pytest
 from tests.support.documents import DOCS, Procedure, block_with, blocks
 from tests.support.packages import FOLDER, install
 
-from .shop import BURST, EACH_JOB_ONCE, FILES, QUEUE_FILES, Shop
+from .shop import BURST, EACH_JOB_ONCE, FILES, QUEUE_FILES, QUEUE_OBJECTS, Shop
 
 pytestmark = [pytest.mark.system, pytest.mark.extended, pytest.mark.linux]
 
 DEPLOYMENT = "operations/deployment.md"
-QUEUE_OBJECTS = """
-SELECT relname FROM pg_class WHERE relname ~ 'pgqueue' UNION SELECT proname FROM pg_proc WHERE proname ~ 'pgqueue'
-"""
 RELEASE = """
 @task
 def announce():

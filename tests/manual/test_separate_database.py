@@ -6,7 +6,7 @@ import pytest
 
 from tests.support.documents import Procedure
 
-from .shop import BRIDGE_FILES, BURST, CELERY_FILES, EACH_JOB_ONCE, MAIL_FILES
+from .shop import BRIDGE_FILES, BURST, CELERY_FILES, EACH_JOB_ONCE, MAIL_FILES, QUEUE_OBJECTS
 
 pytestmark = [pytest.mark.system, pytest.mark.extended, pytest.mark.linux]
 
@@ -94,6 +94,20 @@ def test_jobs_schedules_and_effects_survive_the_move_and_an_upgrade(shop, jobs):
     assert status_before_upgrade == 1
     assert shop.events() == {**EACH_JOB_ONCE, "celery": 1, "mail": 1, "effect": 1, "new": 1, "stored": 1}
     assert shop.sql("SELECT name FROM django_pgqueue_schedule WHERE NOT is_enabled", jobs) == [("yearly",)]
+
+
+def test_uninstalling_leaves_nothing_in_either_database(shop, jobs):
+    shop.configure(SEPARATE % jobs)
+    shop.type(Procedure("reference/settings.md", "Using a separate database").code("manage.py migrate"))
+    shop.shell("work.enqueue('pending'); legacy.delay('celery'); mail('mail')")
+    steps = Procedure("operations/database.md", "Uninstall")
+
+    flag = steps.code("--database")
+    command = steps.code("zero").strip()
+    shop.type(f"{command}\n{command} {flag}")
+
+    assert (shop.sql(QUEUE_OBJECTS), shop.sql(QUEUE_OBJECTS, jobs)) == ([], [])
+    assert shop.sql("SELECT price FROM shop_product") == [(1999,)]
 
 
 def test_every_message_about_the_missing_tables_has_a_remedy_that_works_as_printed(shop, jobs):
