@@ -55,3 +55,9 @@ def test_jobs_their_receivers_retries_and_copies_stay_in_their_schema(site):
 @pytest.mark.parametrize("site", ["django-tenants", "django-pgschemas, set once"], indirect=True)
 def test_one_query_gives_a_job_the_object_of_its_tenant(site):
     assert call(site, "measure") == ["Customer", 1]
+
+
+@pytest.mark.parametrize("site", WITH_SCHEMAS, indirect=True)
+def test_the_package_sets_the_path_again_after_a_rollback_of_ours(site):
+    """This fails if a release renames the private attribute that `db.tenants` resets."""
+    assert call(site, "roll_back") == "green"

@@ -2,12 +2,13 @@
 
 import json
 
-from django.db import connection
+from django.db import connection, connections
 from django.test.utils import CaptureQueriesContext
 
 from django_pgqueue import KeyHeldByOtherTenant, consume_once, once
+from django_pgqueue.db.base import run_unwrapped
 from django_pgqueue.testing import run_jobs
-from tests.support.tenant_packages import select
+from tests.support.tenant_packages import select, tenant_of_next_query
 
 from . import tasks
 
@@ -34,6 +35,17 @@ def enqueue():
 def _consume(message_id):
     with consume_once(message_id, consumer="billing"):
         pass
+
+
+def roll_back():
+    """Print the tenant after a rollback that bypasses Django has undone the package's SET."""
+    select("blue")
+    tenant_of_next_query()
+    select("green")
+    run_unwrapped(connections["default"], "BEGIN")
+    tenant_of_next_query()
+    run_unwrapped(connections["default"], "ROLLBACK")
+    print(json.dumps(tenant_of_next_query()))
 
 
 def measure():

@@ -23,9 +23,7 @@ def note_order_atomically(context, note):
     """Fail once after writing, which must be rolled back."""
     Quota("orders", "5/s").acquire()
     Order.objects.create(note=note)
-    if not context.metadata.get("has_failed"):
-        context.metadata["has_failed"] = True
-        context.save_metadata()
+    if context.attempt == 1:
         raise ValueError("The first attempt fails.")
 
 
