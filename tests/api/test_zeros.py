@@ -23,8 +23,7 @@ from django_pgqueue import Task, schedule, schedules, task
 from django_pgqueue.compat import InvalidTask
 from django_pgqueue.core.conf import Options
 from django_pgqueue.management.commands import pgqueue_health, runworker
-from django_pgqueue.models import Effect, Job, Pause, Schedule
-from django_pgqueue.models.pauses import IS_ACTIVE
+from django_pgqueue.models import Effect, Job, Schedule
 from django_pgqueue.models.querysets import JobQuerySet
 from django_pgqueue.overrides import list_overrides, override_limit
 from tests.support.admin_pages import LIST, OVERVIEW
@@ -61,10 +60,6 @@ def is_requeued_at_once(*_):
     return all_are_due() and not Job.objects.filter(status="failed").exists()
 
 
-def pause_has_ended(*_):
-    return not Pause.objects.filter(IS_ACTIVE).exists()
-
-
 def group_is_paused(*_):
     return list_overrides()[0].is_pause
 
@@ -83,7 +78,7 @@ FLAGS = {
     "limit --max-running": ("limit:a", group_is_paused),
     "list --limit": ("", lambda output: "urgent" not in output),
     "move --to-priority": ("--all", has_priority_zero),
-    "pause --for": ("default", pause_has_ended),
+    "pause --for": ("default", REFUSED),
     "pause-task --for": (TASK, REFUSED),
     "pgqueue_health --max-wait": ("", lambda scope: scope.max_wait == 0),
     "prune --older-than": ("", lambda _: not Job.objects.filter(status="done").exists()),
@@ -140,7 +135,6 @@ FORMS = {
 FIELDS = {
     "MoveForm.priority": has_priority_zero,
     "OverrideForm.max_running": group_is_paused,
-    "PauseForm.hours": pause_has_ended,
     "RequeueForm.spread": is_requeued_at_once,
     "ScheduleForm.priority": lambda: Schedule.objects.get().priority == 0,
 }

@@ -19,7 +19,7 @@ LAYERS = [
     ("execution",),
     ("models",),
     ("db",),
-    ("registry", "schedules", "tasks"),
+    ("registry", "schedule_search", "schedules", "tasks"),
     ("core", "functions", "query_caches"),
     ("compat", "exceptions", "signals", "sql"),
 ]
