@@ -1,8 +1,4 @@
-"""
-Tasks for tests.chaos.graphs. *depends_on* repeats the ids of the job's dependencies, for the trial's own trigger.
-
-Workers of earlier releases import this module too.
-"""
+"""Tasks for tests.chaos.graphs. *depends_on* repeats the ids of the job's dependencies, for the trial's own trigger."""
 
 import asyncio
 import random
