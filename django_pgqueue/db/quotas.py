@@ -173,14 +173,6 @@ UPDATE django_pgqueue_quotastate
 RETURNING id
 """
 
-HAS_PRIVILEGE_SQL = "SELECT has_table_privilege(to_regclass('django_pgqueue_quotastate'), %(privilege)s) IS TRUE"
-
-
-def has_privilege(connection: Connection, privilege: str) -> bool:
-    """Return whether the table exists and the role has *privilege* on it. A project without quotas needs none."""
-    return fetch(connection, HAS_PRIVILEGE_SQL, {"privilege": privilege})[0][0]
-
-
 PAUSED_SQL = """
 SELECT name, date_part('epoch', paused_until - statement_timestamp())
   FROM django_pgqueue_quotastate
@@ -192,7 +184,7 @@ SELECT name, date_part('epoch', paused_until - statement_timestamp())
 
 def longest_pauses(connection: Connection, limit: int) -> list[tuple]:
     """Return the name and the remaining seconds of up to *limit* paused quotas."""
-    return fetch(connection, PAUSED_SQL, {"limit": limit}) if has_privilege(connection, "SELECT") else []
+    return fetch(connection, PAUSED_SQL, {"limit": limit})
 
 
 # A paused quota is not free before its pause ends.
@@ -216,6 +208,4 @@ SELECT (SELECT count(*) FROM deleted), max(id), count(*) < %(limit)s FROM scanne
 
 def prune(connection: Connection, after: int, limit: int) -> Pruned:
     """Scan *limit* quotas after the id *after*, and delete those that have been idle for IDLE_SECONDS."""
-    if not has_privilege(connection, "DELETE"):
-        return Pruned(0, None, True)
     return Pruned(*fetch(connection, PRUNE_SQL, {"after": after, "limit": limit, "idle": IDLE_SECONDS})[0])

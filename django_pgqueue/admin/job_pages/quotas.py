@@ -36,8 +36,6 @@ class QuotaRow(NamedTuple):
 
 def context(model_admin: ReadOnlyAdmin, request: HttpRequest) -> dict[str, Any]:
     """Return the context of ``quotas.html``: paused quotas first, then those that are booked furthest ahead."""
-    if not quotas.has_privilege(connections[model_admin.database], "SELECT"):
-        return {}
     found = list(
         QuotaState.objects.using(model_admin.database)
         .annotate(now=ClockTimestamp(), busy_until=Greatest("free_at", "snoozed_until"))

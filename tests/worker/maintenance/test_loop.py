@@ -94,7 +94,7 @@ def test_the_poll_starts_the_expiry_of_waiting_jobs_and_they_are_counted():
     assert [(task.expired, task.done) for task in Job.objects.stats().tasks] == [(1, 0)]
 
 
-@pytest.mark.parametrize("table", ["schedule", "pause", "effect"])
+@pytest.mark.parametrize("table", ["schedule", "effect", "quotastate"])
 def test_a_missing_optional_table_is_logged_once_and_stops_nothing(table, caplog):
     caplog.set_level("INFO", "django_pgqueue")
     thread = MaintenanceThread(worker_config(), "test", children=list)
