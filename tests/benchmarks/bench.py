@@ -182,7 +182,9 @@ class Stage:
         """Run *copies* of the system's workers, or the driver command *arguments* in their place."""
         driver = [*self.system.driver(), *map(str, arguments)]
         commands = [driver] if arguments else self.system.worker_commands(self.variant)
-        with running(commands * copies, self.environment(self.records), self.folder / "worker.log") as workers:
+        log = self.folder / "worker.log"
+        # Not in the checkout: Celery puts the working directory first on the import path, ahead of a revision.
+        with running(commands * copies, self.environment(self.records), log, cwd=self.folder) as workers:
             yield workers
 
     def wait_for(
