@@ -16,7 +16,7 @@ from django_pgqueue.overrides import list_overrides, override_limit
 from tests.support.admin_pages import LIST, OVERVIEW, messages_of, page_of, run_action, shown_ids, text_of
 from tests.support.app.admin_tasks import log_in
 from tests.support.forms import submit_form
-from tests.support.jobs import NOON, TASK_PATH, make_attempt, make_job, make_jobs
+from tests.support.jobs import NOON, TASK_PATH, make_attempt, make_job, make_jobs, primary_keys
 from tests.support.monitoring import make_worker
 from tests.support.schedules import make_schedule
 
@@ -122,7 +122,7 @@ def test_after_run_now_the_last_run_has_the_time_of_that_job(admin):
 
 @pytest.mark.parametrize("cause", ["fingerprint=f", "error=builtins.KeyError"])
 def test_after_trying_a_few_the_other_tabs_find_them(admin, cause):
-    for job_id in make_jobs(3, "failed"):
+    for job_id in primary_keys(make_jobs(3, "failed")):
         make_attempt(Job(pk=job_id), error_class="builtins.KeyError")
     question = run_action(admin, "requeue", Job(pk=0), query=f"?status=failed&{cause}", select_across="1")
 

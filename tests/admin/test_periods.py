@@ -27,7 +27,7 @@ def override(client, text):
 
 def spread(client, text):
     """Of two jobs, the second is due after half of the period."""
-    response = run_action(client, "requeue", *map(Job, make_jobs(2, "failed")), spread=text, confirmed="yes")
+    response = run_action(client, "requeue", *make_jobs(2, "failed"), spread=text, confirmed="yes")
     times = sorted(job.available_at for job in Job.objects.filter(status="pending"))
     return response, [times[1] + (times[1] - times[0])] if times else []
 

@@ -11,7 +11,7 @@ from django_pgqueue.overrides import list_overrides, override_limit
 from tests.support.admin_pages import LIST, OVERVIEW, history, messages_of, run_action, text_of
 from tests.support.forms import submit_form
 from tests.support.helpers import run_sql
-from tests.support.jobs import TASK_PATH, make_jobs
+from tests.support.jobs import TASK_PATH, make_jobs, primary_keys
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("in_english")]
 
@@ -24,7 +24,7 @@ def ask_for_all(admin, action, status):
     ("action", "status"), [("discard", "failed"), ("run_again", "done"), ("cancel", "pending"), ("unhold", "held")]
 )
 def test_only_the_counted_jobs_change(admin, action, status):
-    counted = make_jobs(3, status)
+    counted = primary_keys(make_jobs(3, status))
     page = ask_for_all(admin, action, status)
     make_jobs(2, status)
 
@@ -34,7 +34,7 @@ def test_only_the_counted_jobs_change(admin, action, status):
 
 
 def test_a_counted_job_that_no_longer_matches_is_left(admin):
-    held, pending = make_jobs(2)
+    held, pending = primary_keys(make_jobs(2))
     page = ask_for_all(admin, "cancel", "pending")
     Job.objects.get(pk=held).hold()
 
@@ -45,7 +45,7 @@ def test_a_counted_job_that_no_longer_matches_is_left(admin):
 
 def test_beyond_the_counted_jobs_those_that_have_failed_since_are_left(admin, monkeypatch):
     monkeypatch.setattr(changelist, "COUNTED_ROWS", 2)
-    [later], _ = make_jobs(1), make_jobs(3, "failed")
+    [later], _ = primary_keys(make_jobs(1)), primary_keys(make_jobs(3, "failed"))
     page = ask_for_all(admin, "discard", "failed")
     run_sql("UPDATE django_pgqueue_job SET status = 'failed', finished_at = clock_timestamp() WHERE id = %s", [later])
 

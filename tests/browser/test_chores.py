@@ -7,7 +7,7 @@ import pytest
 
 from django_pgqueue.models import Job
 from tests.support.admin_pages import LIST
-from tests.support.jobs import make_failed_dependencies, unsaved_job
+from tests.support.jobs import build_job, make_failed_dependencies
 
 try:
     from playwright.sync_api import expect
@@ -76,7 +76,7 @@ def test_read_the_list(user, shop):
 
 
 def test_filter_by_task_after_a_bulk_enqueue(user):
-    Job.objects.bulk_create(unsaved_job() for _ in range(1_100))
+    Job.objects.bulk_create(build_job() for _ in range(1_100))
     user.start()
 
     user.click("menu", "Task")

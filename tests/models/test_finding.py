@@ -14,7 +14,7 @@ from django_pgqueue.models.finding import analysis, hints, lists, reader, strate
 from django_pgqueue.models.finding.table import has_id
 from django_pgqueue.models.search import with_last_error
 from tests.support.helpers import run_sql
-from tests.support.jobs import NOON, make_job, make_jobs, new_attempt, unsaved_job
+from tests.support.jobs import NOON, build_attempt, build_job, make_job, make_jobs, primary_keys
 
 pytestmark = pytest.mark.django_db
 
@@ -40,7 +40,7 @@ def candidates(jobs):
 
 def random_jobs(random):
     jobs = Job.objects.bulk_create(
-        unsaved_job(
+        build_job(
             random.choice([*Status.values, "held", *["done"] * 10]),
             task_path=random.choices(PATHS, [6, 1, 2, 1])[0],
             priority=random.randrange(2),
@@ -48,7 +48,7 @@ def random_jobs(random):
         for _ in range(70)
     )
     JobAttempt.objects.bulk_create(
-        new_attempt(job, version, error_class=random.choice(["a.Error", "a.Other"]))
+        build_attempt(job, version, error_class=random.choice(["a.Error", "a.Other"]))
         for job in random.sample(jobs, 25)
         for version in (1, 2)
     )
@@ -119,7 +119,7 @@ def test_any_filter_selects_the_same_jobs(seed):
     ids=["not both", "not a bound", "xor", "or a list", "nested list", "own row", "subquery"],
 )
 def test_negations_and_alternatives_narrow_nothing_and_batches_follow_the_ids(select):
-    ids, changed = make_jobs(8, "held") + make_jobs(2, "done"), []
+    ids, changed = primary_keys(make_jobs(8, "held")) + primary_keys(make_jobs(2, "done")), []
     for job_id in ids[::-2]:  # This also stores the rows in another order.
         Job.objects.filter(pk=job_id).update(priority=1)
     jobs = select(Job.objects.all(), ids)
@@ -131,7 +131,7 @@ def test_negations_and_alternatives_narrow_nothing_and_batches_follow_the_ids(se
 
 
 def test_reading_by_id_stays_within_a_list_of_ids():
-    first, second, third = make_jobs(3)
+    first, second, third = primary_keys(make_jobs(3))
 
     assert hints.by_ids(Job.objects.filter(has_id([first, second])), [second, third]).get().pk == second
 
@@ -151,7 +151,7 @@ def test_a_job_that_finishes_between_two_indexes_is_found_once(monkeypatch):
 @pytest.mark.parametrize("status", [{}, {"status": "held"}])
 def test_a_job_that_stops_matching_before_its_batch_is_left_alone(status):
     make_jobs(3, "done")
-    last = Job.objects.filter(pk=make_jobs(6, "held")[-1])
+    last = Job.objects.filter(pk=primary_keys(make_jobs(6, "held"))[-1])
 
     Job.objects.filter(priority=0, **status).unhold(lambda ids: last.update(priority=1))
 
@@ -224,7 +224,7 @@ def test_the_filters_decide_the_strategy(select, options, expected):
 
 def test_a_filter_on_a_related_row_says_nothing_about_the_job():
     job = make_job("failed")
-    new_attempt(job, id=job.pk + 100).save()
+    build_attempt(job, id=job.pk + 100).save()
     jobs = Job.objects.filter(status="failed", failed_attempts__id__gte=job.pk + 100)
 
     assert lists.newest_ids(jobs, 9) == [job.pk]
@@ -247,7 +247,7 @@ def test_the_planner_cannot_use_the_index_of_a_hidden_status():
 
 def test_a_filtered_query_can_be_pickled():
     job = make_job("failed")
-    new_attempt(job).save()
+    build_attempt(job).save()
     jobs = Job.objects.all()
 
     jobs.query = pickle.loads(

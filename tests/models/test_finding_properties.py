@@ -20,8 +20,8 @@ from django.db.models import Count, Q
 from django.utils import timezone
 
 from django_pgqueue.models import Job, JobQuerySet
+from tests.models.random_jobs import ERRORS, HOUR, PATHS, STATUSES, Querysets, fill_table
 from tests.support.admin_pages import LIST
-from tests.support.random_jobs import ERRORS, HOUR, PATHS, STATUSES, Querysets, fill_table
 
 FAST_SEEDS = 2
 SEEDS = [

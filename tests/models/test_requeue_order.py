@@ -13,7 +13,7 @@ from django_pgqueue.db.controls import shared_keys
 from django_pgqueue.models import Job, querysets
 from tests.support.app import tasks
 from tests.support.helpers import run_sql
-from tests.support.jobs import make_job, unsaved_job
+from tests.support.jobs import build_job, make_job
 
 pytestmark = pytest.mark.django_db
 
@@ -26,7 +26,7 @@ def random_jobs(random):
         make_job("held", task_path=path, job_key=key)
     keys = random.choices([None, None, *"abcd"], k=40)
     return Job.objects.bulk_create(
-        unsaved_job(
+        build_job(
             random.choice(["failed", "cancelled"]),
             task_path=random.choice(PATHS),
             priority=random.randrange(3),

@@ -7,7 +7,7 @@ from django_pgqueue.models.finding import table
 from django_pgqueue.models.finding.lists import EVERYWHERE
 from django_pgqueue.models.search import Search
 from tests.support.helpers import run_sql
-from tests.support.jobs import make_job, unsaved_job
+from tests.support.jobs import build_job, make_job
 
 TASKS = "tests.support.app.admin_tasks"
 JOBS = {
@@ -35,7 +35,7 @@ pytestmark = pytest.mark.django_db
 
 @pytest.fixture
 def find():
-    jobs = Job.objects.bulk_create(unsaved_job(id=900 + n, **columns) for n, columns in enumerate(JOBS.values()))
+    jobs = Job.objects.bulk_create(build_job(id=900 + n, **columns) for n, columns in enumerate(JOBS.values()))
     names = {job.pk: name for job, name in zip(jobs, JOBS, strict=True)}
     return lambda text: {names[pk] for pk in Search(text).first_ids(Job.objects.all(), 100).ids}
 

@@ -10,7 +10,7 @@ from django.utils import timezone
 from django_pgqueue.core.counters import TaskCounters
 from django_pgqueue.models import Figures, Job, Worker
 
-from .jobs import make_attempt, unsaved_job
+from .jobs import build_job, make_attempt
 
 # Task: queue, attempts per minute, typical seconds, and failure rate.
 TASKS = {
@@ -70,7 +70,7 @@ def fill():
 def _jobs(count, status, task_path, **columns):
     queue_name = TASKS[task_path][0]
     return Job.objects.bulk_create(
-        unsaved_job(status, task_path=task_path, queue_name=queue_name, **columns) for _ in range(count)
+        build_job(status, task_path=task_path, queue_name=queue_name, **columns) for _ in range(count)
     )
 
 

@@ -8,7 +8,7 @@ from django.utils import timezone
 from django_pgqueue.db.controls import paused_queues, paused_tasks
 from django_pgqueue.models import Job, TaskPause
 
-from .jobs import make_attempt, make_job, unsaved_job
+from .jobs import build_job, make_attempt, make_job
 from .monitoring import make_worker
 
 POD = "shop-worker-default-6d5f7c8b9a-q7wzn"
@@ -52,4 +52,4 @@ def postponed_columns(seconds=600):
 
 
 def postpone(task_path, count=1, **columns):
-    Job.objects.bulk_create(unsaved_job(task_path=task_path, **postponed_columns() | columns) for _ in range(count))
+    Job.objects.bulk_create(build_job(task_path=task_path, **postponed_columns() | columns) for _ in range(count))

@@ -8,7 +8,7 @@ from django.utils import timezone
 from django_pgqueue.models import Job, JobAttempt
 
 from .app import admin_tasks
-from .jobs import new_attempt, unsaved_job
+from .jobs import build_attempt, build_job
 
 TASKS = {
     f"shop.tasks.{name}": getattr(admin_tasks, name)
@@ -51,7 +51,7 @@ def make_shop_jobs():
         if error:
             values |= {"last_error": f"{error[0].rpartition('.')[2]}: {error[1]}", "attempts": 5}
         queue = "email" if name == "send_receipt" else "default"
-        jobs.append(unsaved_job(status, task_path=f"shop.tasks.{name}", queue_name=queue, **values | columns))
+        jobs.append(build_job(status, task_path=f"shop.tasks.{name}", queue_name=queue, **values | columns))
         errors.append(error)
         return jobs[-1]
 
@@ -100,7 +100,7 @@ def make_shop_jobs():
 def _attempt(job, number, error_class, message):
     started = job.created_at + timedelta(seconds=4**number / 5)
     is_refused = error_class == REFUSED[0]
-    return new_attempt(
+    return build_attempt(
         job,
         number,
         attempt=number,

@@ -8,7 +8,7 @@ import pytest
 from django_pgqueue.core.keys import Group
 from django_pgqueue.worker.claiming import prefetch
 from tests.support.helpers import actor
-from tests.support.loads import STEP_SECONDS, Arrival, Simulation
+from tests.worker.loads import STEP_SECONDS, Arrival, Simulation
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

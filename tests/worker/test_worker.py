@@ -432,7 +432,7 @@ class TestDatabase:
 class TestAlternativeSettings:
     def test_with_django_configurations(self, start_worker):
         leave_mark.enqueue("configured")
-        names = {"DJANGO_SETTINGS_MODULE": "tests.support.configured", "DJANGO_CONFIGURATION": "Tests"}
+        names = {"DJANGO_SETTINGS_MODULE": "tests.worker.configured_settings", "DJANGO_CONFIGURATION": "Tests"}
 
         assert start_worker("--burst", kind=ConfiguredWorker, **names).wait() == 0
 

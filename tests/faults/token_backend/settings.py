@@ -3,4 +3,4 @@
 from tests.settings import *  # noqa: F403
 from tests.settings import DATABASES
 
-DATABASES["default"]["ENGINE"] = "tests.support.token_backend"
+DATABASES["default"]["ENGINE"] = "tests.faults.token_backend"

@@ -13,10 +13,9 @@ from django_pgqueue.core.keys import Group
 from django_pgqueue.db.base import CHANNEL
 from django_pgqueue.worker.ipc.protocol import MORE_JOBS
 from django_pgqueue.worker.supervisor.children import Children
-
-from .helpers import fall_asleep
-from .jobs import enqueue_in, enqueue_jobs
-from .stand_ins import FakeChild
+from tests.support.helpers import fall_asleep
+from tests.support.jobs import enqueue_in, enqueue_jobs
+from tests.support.stand_ins import FakeChild
 
 STEP_SECONDS = 0.015
 OVERHEAD_SECONDS = 0.002  # for which a job occupies its slot, besides the duration of its task

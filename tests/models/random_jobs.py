@@ -19,7 +19,7 @@ from django.utils.functional import lazystr
 from django_pgqueue.core.states import Status
 from django_pgqueue.models import Job, JobAttempt
 from tests.support.helpers import run_sql
-from tests.support.jobs import new_attempt, unsaved_job
+from tests.support.jobs import build_attempt, build_job
 
 HOUR = timedelta(hours=1)
 JOBS = 150
@@ -40,7 +40,7 @@ def fill_table(random: Random) -> list[Job]:
     run_sql("SET LOCAL session_replication_role = DEFAULT")
     run_sql(f"ALTER SEQUENCE django_pgqueue_job_id_seq RESTART {jobs[-1].pk + 1}")  # Unlike setval(), this rolls back.
     JobAttempt.objects.bulk_create(
-        new_attempt(job, -number, error_class=f"builtins.{error}", fingerprint=error)
+        build_attempt(job, -number, error_class=f"builtins.{error}", fingerprint=error)
         for job in random.sample(jobs, JOBS // 2)
         for number, error in enumerate(random.choices(ERRORS, k=random.randint(1, 3)), start=1)
     )
@@ -81,7 +81,7 @@ def _job(random: Random, status: str, **columns: Any) -> Job:
         columns |= {"lane": random.choice(["g0", "g1"]), "lane_state": random.choice([None, "scheduled"])}
     if status == "cancelled":
         columns["cancel_reason"] = random.choice([None, "expired"])
-    return unsaved_job(
+    return build_job(
         status,
         backend="default" if random.random() < 0.9 else "other",
         queue_name=random.choice(["default", "email"]),
