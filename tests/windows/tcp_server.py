@@ -1,4 +1,4 @@
-"""``python -m tests.support.tcp_server COMMAND``: run a command with libpq's variables set to a new server on TCP."""
+"""``python -m tests.windows.tcp_server COMMAND``: run a command with libpq's variables set to a new server on TCP."""
 
 import os
 import socket
