@@ -7,6 +7,7 @@ import pytest
 from django.contrib.admin.models import LogEntry
 from django.core.management import CommandError
 from django.db import connection
+from django.db.models.signals import post_save, pre_save
 from django.test.utils import CaptureQueriesContext
 
 from django_pgqueue.admin import JobAdmin, schedule_actions
@@ -107,6 +108,21 @@ def test_many_schedules_are_disabled_in_batches_with_one_message_for_each_outcom
     assert not Schedule.objects.filter(is_enabled=True) and LogEntry.objects.count() == 40
     # Workers notice a change by this time.
     assert [each for each in Schedule.objects.all() if each.changed_at == changed_at[each.pk]] == schedules[:1]
+
+
+@pytest.mark.parametrize("signal", [pre_save, post_save], ids=["pre_save", "post_save"])
+def test_a_receiver_learns_of_each_schedule_that_is_disabled(admin, request, signal):
+    enabled, saved = make_schedule(name="digest"), []
+    make_schedule(name="disabled", is_enabled=False)
+
+    def receiver(instance, **kwargs):
+        saved.append((instance, instance.is_enabled))
+
+    signal.connect(receiver, sender=Schedule)
+    request.addfinalizer(lambda: signal.disconnect(receiver, sender=Schedule))
+    apply_to_all(admin, "schedule", "switch_off")
+
+    assert saved == [(enabled, False)] and not Schedule.objects.filter(is_enabled=True)
 
 
 @pytest.mark.django_db(transaction=True)
