@@ -71,6 +71,7 @@ def test_many_unknown_values_do_not_displace_a_secret():
 
     assert call.scrub(f"{SECRET} last-value row 0") == f"{MASK} {MASK} {MASK}"
     assert MASK in call.scrub(b64encode(SECRET.encode()).decode())
+    assert MASK in call.scrub(b64encode(b"last-value").decode())
 
 
 @pytest.mark.parametrize(
