@@ -30,12 +30,10 @@ pytestmark = [
 ]
 
 
-def count_backends():
+def backends():
     with connection.cursor() as cursor:
-        cursor.execute(
-            "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()"
-        )
-        return cursor.fetchone()[0]
+        cursor.execute("SELECT pid FROM pg_stat_activity WHERE datname = current_database()")
+        return set(cursor.fetchall())
 
 
 def query_forever():
@@ -56,6 +54,7 @@ def test_interruptions_during_queries_leak_no_slot_or_connection(make_slots, mon
     # One may arrive in a connection's destructor. The interpreter reports it and forgets it; pytest would keep it,
     # with the connection in its traceback.
     monkeypatch.setattr(sys, "unraisablehook", lambda unraisable: None)
+    earlier = backends()  # This test's own, and any that another test has left.
     slots = make_slots(2)
     interrupted = 0
     for number in range(times):
@@ -79,7 +78,7 @@ def test_interruptions_during_queries_leak_no_slot_or_connection(make_slots, mon
     del job, attempted, probes
     slots.finished.clear()
     gc.collect()  # A connection interrupted while opening has no owner to close it.
-    wait_until(lambda: count_backends() == 0, "no connection to be left")
+    wait_until(lambda: backends() <= earlier, "no connection to be left")
     assert not Mark.objects.exists(), "each was in a transaction"
 
 
