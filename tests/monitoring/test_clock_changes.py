@@ -41,7 +41,7 @@ def set_clock_back(by):
 
 
 def follow_the_manual():
-    exec(blocks(DOCS / "operations" / "failover.md", "python")[-1].text, {})
+    exec(blocks(DOCS / "internals" / "clock-changes.md", "python")[-1].text, {})
 
 
 @pytest.mark.parametrize("has_run", [True, False])

@@ -85,7 +85,7 @@ def test_a_broken_module_is_reported_and_does_not_stop_the_worker(start_release)
     assert not declaration.is_complete
 
 
-@pytest.mark.guarantee("One job per scheduled run")
+@pytest.mark.guarantee("At most one job per scheduled run")
 def test_a_worker_killed_before_commit_leaves_the_tick_to_others(start_release):
     with (
         trigger_barrier(4711) as lock,
