@@ -121,8 +121,15 @@ def test_an_action_changes_the_jobs_of_its_queryset(jobs, random, monkeypatch):
         print(name, f"{is_dry_run=}", queryset.query.where)
 
         with undoing_changes() as changed:
-            result = getattr(queryset.dry_run() if is_dry_run else queryset, name)(**arguments)
+            try:
+                result = getattr(queryset.dry_run() if is_dry_run else queryset, name)(**arguments)
+            except ValueError as error:
+                assert "requeue" in name and "include cancelled ones" in str(error)
+                result = None
 
+        if result is None:
+            assert changed == [] and any(job.status == "cancelled" for job in jobs if job.pk in ids)
+            continue
         assert changed == ([] if is_dry_run else expected)
         if name == "prune":
             assert result == len(expected)
@@ -145,11 +152,13 @@ def test_a_command_changes_the_jobs_that_match_its_flags(jobs, random, monkeypat
     for name in [*ACTIONS_WITHOUT_ARGUMENTS, "move", "prune", "reschedule"]:
         shrink_steps(monkeypatch, random)
         flags, matches = draw_flags(random, jobs, with_status=name != "prune")
+        names_cancelled = any(flag.startswith("--status") for flag in flags)
         if name == "prune":
             flags += ["--older-than=9h"]
         elif random.random() < 0.3:
             named = random.sample(ids_of(jobs), 60)
             flags, matches = [*map(str, named), *flags], [job for job in matches if job.pk in named]
+            names_cancelled = True
         else:
             flags += ["--all"]
         flags += {"move": ["--to-queue=slow"], "reschedule": ["--to=2h"]}.get(name, [])
@@ -157,7 +166,7 @@ def test_a_command_changes_the_jobs_that_match_its_flags(jobs, random, monkeypat
         with undoing_changes() as changed:
             pgqueue(name.replace("_", "-"), *flags)
 
-        assert changed == ids_of(job for job in matches if applies(name, job))
+        assert changed == ids_of(job for job in matches if applies(name, job, names_cancelled))
 
 
 def test_the_admin_lists_each_match_once(jobs, random, monkeypatch, admin):
@@ -183,7 +192,8 @@ def test_an_admin_action_changes_all_matches_or_the_selected_ones(jobs, random, 
         with undoing_changes() as changed:
             admin.post(LIST + query, form | {"confirmed": "yes"})
 
-        assert changed == ids_of(job for job in selected if applies(name, job))
+        names_cancelled = "status=" in query or not selects_all
+        assert changed == ids_of(job for job in selected if applies(name, job, names_cancelled))
 
 
 # What should be found
@@ -193,7 +203,9 @@ def ids_of(jobs):
     return [job.pk for job in jobs]
 
 
-def applies(action, job):
+def applies(action, job, names_cancelled=True):
+    if job.status == "cancelled" and not names_cancelled:
+        return False
     if action == "prune" and job.finished_at and job.finished_at > timezone.now() - 9 * HOUR:
         return False
     if action == "run_now" and job.available_at < timezone.now():
