@@ -19,6 +19,7 @@ CACHEOPS = {{"*.*": {{"ops": "all", "timeout": 3600}}}}
 """
 TASKS = """
 from django.contrib.auth.models import User
+from django.db import connection
 from django_pgqueue import task
 
 @task
@@ -28,13 +29,26 @@ def read(username):
 @task
 async def aread(username):
     return (await User.objects.aget(username=username)).email
+
+@task
+def read_during_a_change(username):
+    def change_after_reading(execute, sql, *arguments):
+        result = execute(sql, *arguments)
+        if sql.startswith("SELECT"):
+            user.save()
+        return result
+
+    [user] = User.objects.raw("SELECT * FROM auth_user WHERE username = %s", [username])
+    user.email = "changed"
+    with connection.execute_wrapper(change_after_reading):
+        read.call(username)
 """
 # A write that bypasses Django stands for the moment between a commit and its invalidation.
 SITE = """
 from django.contrib.auth.models import User
 from django.db import connection
 from subprocess import run
-from shop.tasks import aread, read
+from shop.tasks import aread, read, read_during_a_change
 
 def set_emails(email):
     connection.connection.execute("UPDATE auth_user SET email = %s", [email])
@@ -55,6 +69,10 @@ print("jobs:", *(result.return_value for result in results))
 
 set_emails("newest")
 print("warmed:", read.call("warmed"))
+
+read_during_a_change.enqueue("warmed")
+run(["python", "-m", "django", "runworker", "--burst"], check=True, capture_output=True)
+print("invalidated:", read.call("warmed"))
 """
 
 
@@ -72,4 +90,4 @@ def test_a_job_reads_current_rows_and_the_site_reads_current_jobs(tmp_path, app)
 
         printed = project.run("python", "-m", "django", "shell", "--verbosity", "0", "--command", SITE)
 
-    assert printed.splitlines()[-3:] == ["site: old", "jobs: new new new", "warmed: new"]
+    assert printed.splitlines()[-4:] == ["site: old", "jobs: new new new", "warmed: new", "invalidated: changed"]
