@@ -89,3 +89,38 @@ def test_a_web_process_sends_shared_tasks_through_the_named_app(tmp_path, before
     output = project.run("python", "-c", WEB_PROCESS.format(before=before))
 
     assert output.splitlines() == [expected] * 2
+
+
+USES_A_TASK_WHEN_READY = """
+from celery import shared_task
+from django.apps import AppConfig
+
+@shared_task
+def bill(): pass
+
+class Billing(AppConfig):
+    name = "billing"
+
+    def ready(self):
+        assert bill.name
+"""
+
+
+@pytest.mark.system
+@pytest.mark.parametrize(
+    "lines", ["django.setup()\napp = Celery('shop')", "app = Celery('shop')\ndjango.setup()"], ids=["before", "after"]
+)
+def test_the_apps_module_may_set_django_up_although_a_task_is_used_during_the_setup(tmp_path, lines):
+    write_celery_site(tmp_path, "unused")
+    with (tmp_path / "settings.py").open("a") as file:
+        file.write("PGQUEUE_CELERY_APP = 'shop.celery.app'\nINSTALLED_APPS += ['billing']")
+    (tmp_path / "billing").mkdir()
+    (tmp_path / "billing/apps.py").write_text(USES_A_TASK_WHEN_READY)
+    (tmp_path / "shop/celery.py").write_text(
+        f"import django\nfrom celery import Celery\n{lines}\napp.conf.broker_url = 'pgqueue://'"
+    )
+    project = Project(tmp_path, {"DJANGO_SETTINGS_MODULE": "settings"})
+
+    output = project.run("python", "-c", WEB_PROCESS.format(before=""))
+
+    assert output.splitlines() == [NAMED] * 2
