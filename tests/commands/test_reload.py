@@ -122,7 +122,7 @@ def test_worker_follows_edits_through_syntax_errors(project):
     project.write("garden/models.py", "")
     project.expect("tasks.py.*SyntaxError.*Waiting for a code change")
 
-    job_id = enqueue(task_path="garden.tasks.water", args="[]", max_attempts=1)
+    job_id = enqueue(task_path="garden.tasks.water", args="[]")
     project.write("garden/tasks.py", TASKS)
     project.expect("watering")
     first = project.processes()
