@@ -21,6 +21,7 @@ pytestmark = pytest.mark.django_db
 
 RIGHT, WRONG = "tok7Qx9", "tok8Qx9"
 MODELS = [Job, Effect, Schedule, Worker, Pause]
+TEXT_FIELDS = (models.CharField, models.TextField, models.JSONField)
 # The texts that a list shows as they are stored.
 SHOWN = {"backend", "queue_name", "task_path", "status", "cancel_reason", "claimed_by", "schema_name", "name"}
 SHOWN |= {"hostname", "queues", "paused_by", "expression", "time_zone", "missed"}
@@ -61,7 +62,7 @@ def columns_of(model, request):
 
     def texts(fields):
         return [
-            name for name, field in fields if isinstance(field, models.CharField | models.TextField | models.JSONField)
+            name for name, field in fields if isinstance(field, TEXT_FIELDS)
         ]
 
     annotations = site.get_model_admin(model).get_queryset(request).query.annotations
@@ -88,7 +89,7 @@ def test_a_list_refuses_lookups_on_every_text_that_it_may_mask(admin, rf, model)
 
 @pytest.mark.parametrize(
     "lookup",
-    ["kwargs", "kwargs__token", "kwargs__token__isnull", "kwargs__isempty", "job_key__in", "result_secret__gt"],
+    ["kwargs", "kwargs__token", "kwargs__token__isnull", "kwargs__isempty", "job_key__in", "result_secret__gt"],,
 )
 def test_other_lookups_are_refused_in_lists_and_actions(admin, lookup):
     url = f"{LIST}?{lookup}=1"
