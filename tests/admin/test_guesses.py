@@ -61,9 +61,7 @@ def columns_of(model, request):
     """Yield each path to a text of *model*, of its annotations and of its related rows."""
 
     def texts(fields):
-        return [
-            name for name, field in fields if isinstance(field, TEXT_FIELDS)
-        ]
+        return [name for name, field in fields if isinstance(field, TEXT_FIELDS)]
 
     annotations = site.get_model_admin(model).get_queryset(request).query.annotations
     own = [(field.name, field) for field in model._meta.fields]
@@ -89,7 +87,7 @@ def test_a_list_refuses_lookups_on_every_text_that_it_may_mask(admin, rf, model)
 
 @pytest.mark.parametrize(
     "lookup",
-    ["kwargs", "kwargs__token", "kwargs__token__isnull", "kwargs__isempty", "job_key__in", "result_secret__gt"],,
+    ["kwargs", "kwargs__token", "kwargs__token__isnull", "kwargs__isempty", "job_key__in", "result_secret__gt"],
 )
 def test_other_lookups_are_refused_in_lists_and_actions(admin, lookup):
     url = f"{LIST}?{lookup}=1"
