@@ -28,6 +28,7 @@ BEGIN
     last_id := set_config('django_pgqueue.last_check', last_id::text, true);
 END $$;
 
+-- Superseded: the current definition is in lane_trigger_3.sql.
 CREATE OR REPLACE FUNCTION pgqueue_lane() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER
 SET enable_seqscan = off  -- its plans are cached while the table of checks grows
 AS $$
