@@ -9,8 +9,10 @@ from django.db import connection
 from django.urls import reverse
 
 from django_pgqueue import once
+from django_pgqueue.admin.effects import OutcomeForm
 from django_pgqueue.db.effects import Execution, begin
 from django_pgqueue.models import Effect, Job
+from django_pgqueue.models.effects import record_outcome
 from tests.support import admin_pages
 from tests.support.admin_pages import messages_of, text_of
 from tests.support.effects import Gateway, run_attempt, run_next_attempt
@@ -79,8 +81,37 @@ def test_stale_form_is_not_recorded(admin):
 
     response = answer(admin, "happened", "1", seen="another")
 
-    assert "The outcome was not recorded" in messages_of(response)[0][1]
+    assert "restarted in the meantime. Check it again. Your answer was not recorded." in messages_of(response)[0][1]
     assert (Effect.objects.get().status, LogEntry.objects.count()) == ("unknown", 0)
+
+
+@pytest.mark.parametrize("is_simultaneous", [False, True])
+@pytest.mark.parametrize(("happened", "label"), [(True, "It happened"), (False, "It did not happen")])
+def test_a_second_operator_learns_the_first_answer(admin, monkeypatch, happened, label, is_simultaneous):
+    held_job(Gateway(TimeoutError()))
+    page, effect = admin.get(page_of()), Effect.objects.get()
+
+    def answer_first(form=None):
+        record_outcome(effect, effect.token, happened=happened, result=1)
+
+    monkeypatch.setattr(OutcomeForm, "clean", answer_first) if is_simultaneous else answer_first()
+
+    response = submit_form(page, answer="happened", result="2")
+
+    [(level, text)] = messages_of(response)
+    assert (level, text.endswith("Your answer was not recorded.")) == ("warning", True)
+    assert f"already answered with “{label}”" in text
+    assert [each.result for each in Effect.objects.filter(key="charge")] == [1] * happened
+    assert not LogEntry.objects.exists()
+
+
+def test_an_old_link_to_an_effect_that_did_not_happen_says_so(admin, viewer):
+    held_job(Gateway(TimeoutError()))
+    url = page_of()
+    answer(admin, "not happened")
+
+    assert "already answered with “It did not happen”" in messages_of(admin.get(url, follow=True))[-1][1]
+    assert viewer.get(url).status_code == 403
 
 
 def test_unstored_effect_accepts_only_a_result(admin):
@@ -104,7 +135,9 @@ def test_running_and_completed_effects_are_read_only(admin):
     assert "4200" in text_of(admin.get(page_of("done")))
     assert "done" not in Effect.objects.exclude(status="happened").values_list("key", flat=True)
     assert "1 effect" in text_of(admin.get(LIST, {"q": " done "}))
-    assert admin.post(page_of("done"), {"answer": "happened"}).status_code == 403
+    for key in ("charge", "done"):
+        assert messages_of(answer(admin, "not happened", key=key))[0][1].endswith("Your answer was not recorded.")
+    assert Effect.objects.count() == 2
 
 
 def test_viewing_and_recording_require_permissions(make_staff, viewer):
@@ -134,6 +167,47 @@ def test_held_job_links_to_its_effect_instead_of_offering_to_unhold(admin, pgque
     assert f'outcome of effect <a href="{page_of()}">{effect.pk}</a> is recorded' in page
     assert "unhold" not in admin_pages.page_actions(admin, job)
     assert f"outcome of effect {effect.pk} is recorded" in pgqueue("show", job.pk)
+
+
+def effects_of(job, *keys):
+    return [Effect.objects.create(key=key, token=key, status="unknown", held_jobs=[job.pk]) for key in keys]
+
+
+def test_the_effect_of_a_failed_job_is_found_and_answered_like_that_of_a_held_one(admin):
+    job = make_job("failed")
+    [effect] = effects_of(job, "charge")
+    holding = admin.get(LIST, {"holding": "1"})
+
+    page = admin.get(admin.get(admin_pages.page_of(job)).context["outcome_url"])
+
+    assert (admin_pages.shown_ids(holding), "1 job has failed" in text_of(holding)) == ([effect.pk], True)
+    assert admin_pages.facts_of(text_of(page), "details")["Failed jobs"] == f"job {job.pk}"
+    assert "1 job has failed. Record the outcome before" in text_of(page) and "is held" not in text_of(page)
+    assert messages_of(submit_form(page, answer="not happened")) == [
+        ("success", f"The outcome was recorded. Job {job.pk} has failed, so it runs again only if you requeue it.")
+    ]
+    assert admin.get(admin_pages.page_of(job)).context["outcome_url"] is None
+
+
+@pytest.mark.parametrize("status", ["held", "failed"])
+def test_a_job_with_several_effects_links_to_the_list_of_those_in_doubt(admin, status):
+    job = make_job(status)
+    first, second, answered = effects_of(job, "a", "b", "c")
+    effects_of(make_job(status), "of another job")
+    Effect.objects.filter(pk=answered.pk).update(status="happened")
+
+    url = admin.get(admin_pages.page_of(job)).context["outcome_url"]
+
+    assert admin_pages.shown_ids(admin.get(url)) == [second.pk, first.pk]
+
+
+def test_answering_several_effects_says_how_many_jobs_need_a_requeue(admin):
+    ids = [effects_of(make_job("failed"), key)[0].pk for key in "ab"]
+    page = admin.post(LIST, {"action": "answer_selected", "_selected_action": ids, "index": 0})
+
+    [(_, text)] = messages_of(submit_form(page, answer="happened"))
+
+    assert text == "2 outcomes were recorded. 2 jobs have failed, so they run again only if you requeue them."
 
 
 @pytest.fixture
@@ -195,7 +269,6 @@ def test_the_list_shows_each_state_and_what_became_of_the_jobs(admin, in_doubt):
     page = text_of(admin.get(LIST))
 
     assert [page.count(text) for text in (">unknown<", "holds 1 job", "holds 0", "(job deleted)")] == [3, 3, 0, 1]
-    assert "Perhaps it was deleted" in text_of(admin.get(f"{LIST}0/change/", follow=True))
 
 
 def test_effects_are_answered_from_the_shell(pgqueue, in_doubt):
@@ -237,7 +310,7 @@ def test_the_shell_lists_each_state_and_answers_only_what_is_in_doubt(pgqueue):
     answer = ["--not-happened", "--dry-run", "--json"]
 
     assert [(each["state"], each["held"]) for each in rows] == [("unknown", 1), ("unstored", 1), ("in progress", 0)]
-    assert rows[0].keys() == {"id", "key", "job_id", "result", "error", "began_at", "ended_at", "state", "held"}
+    assert " ".join(rows[0]) == "id key job_id result error began_at ended_at state held failed"
     assert pgqueue("effects").splitlines()[1].split()[:4] == [str(abandoned.pk), "unknown", str(held), "1"]
     planned = {"recorded": [abandoned.pk], "dry_run": True}
     assert json.loads(pgqueue("effects", "--holding", *answer)) == planned | {"skipped": 1}

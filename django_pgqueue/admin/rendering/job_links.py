@@ -1,5 +1,5 @@
 """
-Link a job's page to its workers, and to the effect that holds it.
+Link a job's page to its workers, and to the effects that it waits for.
 
 The admin classes of those models decide what a user may open, and a project may have unregistered them.
 """
@@ -15,9 +15,11 @@ from django_pgqueue.admin.locked_tables import unless_locked
 from django_pgqueue.admin.visible_jobs import permitted
 from django_pgqueue.core.names import is_foreground_owner, worker_name_from_owner
 from django_pgqueue.models import Effect, Job, Worker
-from django_pgqueue.models.effects import holding_effect
+from django_pgqueue.models.effects import awaited_effects
 
 from .display import breakable
+
+CHECKED_EFFECTS = 20  # of a job, for the user's permission
 
 
 def workers_html(request: HttpRequest, site: AdminSite, owners: Iterable[str | None]) -> dict[str, str]:
@@ -56,12 +58,17 @@ def _worker_urls(request: HttpRequest, site: AdminSite, names: set[str]) -> dict
 
 
 def outcome_url(request: HttpRequest, site: AdminSite, job: Job) -> str | None:
-    """Return the URL of the form for the effect that holds *job*, if the user can record its outcome."""
-    if not (site.is_registered(Effect) and (effect_id := holding_effect(job))):
+    """Return the URL of the effect that *job* waits for, or of a list of several, if the user can answer any."""
+    if not (site.is_registered(Effect) and (ids := awaited_effects(job))):
         return None
     model_admin = site.get_model_admin(Effect)
-    if not permitted(
-        model_admin.has_change_permission, request, model_admin.get_queryset(request).filter(pk=effect_id)
-    ):
-        return None
-    return reverse("admin:django_pgqueue_effect_change", args=[effect_id], current_app=site.name)
+    effects = permitted(
+        model_admin.has_change_permission,
+        request,
+        model_admin.get_queryset(request).filter(pk__in=ids[:CHECKED_EFFECTS]),
+    )
+    if len(effects) > 1:
+        return reverse("admin:django_pgqueue_effect_changelist", current_app=site.name) + f"?q=%23{job.pk}"
+    return (
+        reverse("admin:django_pgqueue_effect_change", args=[effects[0].pk], current_app=site.name) if effects else None
+    )

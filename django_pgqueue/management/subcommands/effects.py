@@ -34,7 +34,7 @@ def add_subcommands(subparsers: Any) -> None:
         "Exits with status 1 if the outcome of an effect given by ID was not recorded.",
     )
     parser.add_argument("ids", type=job_id, nargs="*", metavar="ID", help="effect IDs")
-    parser.add_argument("--holding", action="store_true", help="only effects that hold jobs")
+    parser.add_argument("--holding", action="store_true", help="only effects for which jobs are held or have failed")
     parser.add_argument(
         "--limit",
         type=parsed_by(parse_integer, minimum=1, maximum=2**63 - 1),
@@ -69,42 +69,47 @@ def _answer(command: Invocation, effects: Any) -> None:
         encode_result(options["result"])
     except (TypeError, ValueError) as error:
         raise CommandError(str(error)) from error
-    recorded = [
-        effect.pk
+    answered = [
+        effect
         for effect in effects
         if is_answerable(effect, happened=happened)
         and (command.is_dry_run or record_outcome(effect, effect.token, happened=happened, result=options["result"]))
     ]
+    recorded = [effect.pk for effect in answered]
     skipped = (len(set(options["ids"])) or len(effects)) - len(recorded)
     if options["json"]:
         command.print_json({"recorded": recorded, "skipped": skipped, **command.dry_run_json})
     else:
-        others = f", {skipped} skipped (in progress, known to have happened, or not found)" if skipped else ""
+        others = f", {skipped} skipped (in progress, already answered or finished, or not found)" if skipped else ""
         command.print(command.outcome(f"{len(recorded)} recorded{others}"))
+        if any(effect.failed_count for effect in answered):
+            command.note("Jobs that have failed for these effects run again only if you requeue them.")
     if skipped and options["ids"]:
         raise SystemExit(1)
 
 
 def _list(command: Invocation, effects: list[Any]) -> None:
     if command.options["json"]:
-        command.print_json(
-            [
-                {**{name: getattr(each, name) for name in COLUMNS}, "state": _state(each), "held": each.held_count}
-                for each in effects
-            ]
-        )
+        command.print_json([{**{name: getattr(each, name) for name in COLUMNS}, **_computed(each)} for each in effects])
     elif effects:
         mask_effects(effects, PREVIEW_BYTES)
         rows = (
-            map(str, (each.pk, _state(each), each.job_id or "", each.held_count, each, each.masked.error))
+            map(
+                str,
+                (each.pk, _state(each), each.job_id or "", each.held_count, each.failed_count, each, each.masked.error),
+            )
             for each in effects
         )
-        titles = ("id", "state", "job", "held", "key", "error")
+        titles = ("id", "state", "job", "held", "failed", "key", "error")
         command.print(table(titles, map(list, rows), ("state", "key", "error")), multiline=True)
         if len(effects) == (command.options["limit"] or SHOWN_EFFECTS):
             command.note(f"Showing the newest {len(effects)}. Use --limit to show more.")
     else:
         command.note("No matching effects.")
+
+
+def _computed(effect: Any) -> dict[str, Any]:
+    return {"state": _state(effect), "held": effect.held_count, "failed": effect.failed_count}
 
 
 def _state(effect: Any) -> str:
