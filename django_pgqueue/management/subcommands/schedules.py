@@ -65,6 +65,8 @@ def _run(command: Invocation, schedule: Schedule) -> int:
         raise CommandError(f"Schedule {schedule.name!r} was not run because job {job.id} has not finished yet.")
     if not command.options["json"]:
         command.print(f"Enqueued job {job.id} for {schedule.name!r}.")
+    if schedule.retired_at is not None:
+        command.note(f"{schedule.name!r} was removed from the code. The job can run only if its task still exists.")
     return job.id
 
 
