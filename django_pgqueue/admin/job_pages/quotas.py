@@ -14,6 +14,7 @@ from django.utils.translation import gettext
 
 from django_pgqueue.admin.readonly import ReadOnlyAdmin
 from django_pgqueue.admin.rendering.display import relative_time
+from django_pgqueue.admin.versions import version_of, were_shown
 from django_pgqueue.core.formatting import format_count, format_duration
 from django_pgqueue.db import quotas
 from django_pgqueue.db.base import fetch
@@ -66,7 +67,7 @@ def _row(state: Any) -> QuotaRow:
 
 
 def _pause_version(state: QuotaState) -> str:
-    return state.paused_until.isoformat() if state.paused_until else ""
+    return version_of(state.paused_until) if state.paused_until else ""
 
 
 def resume(model_admin: ReadOnlyAdmin, request: HttpRequest) -> HttpResponse:
@@ -76,7 +77,7 @@ def resume(model_admin: ReadOnlyAdmin, request: HttpRequest) -> HttpResponse:
     with suppress(ValueError, QuotaState.DoesNotExist):
         state = QuotaState.objects.using(model_admin.database).get(pk=int(request.POST.get("quota", "")))
         name, version = state.name, _pause_version(state)
-    if version and request.POST.get("shown", version) != version:
+    if version and not were_shown(request.POST, version):
         text = gettext("The quota was not resumed, because it was paused again after you opened the page.")
         model_admin.message_user(request, text, messages.WARNING)
     elif name and quotas.resume(partial(fetch, connections[model_admin.database]), name):
