@@ -44,11 +44,11 @@ class FailingTask(NamedTuple):
 
     @property
     def error_name(self) -> str:
-        return registry.name_of(self.error_class) + (self.http_status and f" ({self.http_status})")
+        return registry.name_of(self.error_class) + (self.status_code and f" ({self.status_code})")
 
     @property
-    def http_status(self) -> str:
-        """The status that is part of the error's fingerprint, or ""."""
+    def status_code(self) -> str:
+        """The HTTP status or SMTP code that is part of the error's fingerprint, or ""."""
         return "".join(re.findall(r"-(\d{3})$", self.fingerprints[0]))
 
 
@@ -91,7 +91,7 @@ SELECT task_path, error_class, count(*), {is_truncated},
        date_part('epoch', max(ended_at))
   FROM failure
  WHERE task_path IS NOT NULL
- GROUP BY task_path, error_class, substring(fingerprint FROM '-[0-9]{{3}}$')  -- an HTTP status
+ GROUP BY task_path, error_class, substring(fingerprint FROM '-[0-9]{{3}}$')  -- see `status_code`
 HAVING max(ended_at) > clock_timestamp() - make_interval(secs => %(seconds)s::float8)
    AND bool_or(is_last AND (status = 'failed' OR attempt >= 3))
  ORDER BY count(*) DESC, task_path, error_class, min(fingerprint)
