@@ -236,9 +236,7 @@ class TestMonitoring:
         run_schedules()
         make_tick("by hand", ago=60 * MINUTE)
 
-        assert [each.text for each in find_problems()] == [
-            "No problems found. A worker is started every 60 min, and there is no backlog."
-        ]
+        assert [each.text for each in find_problems()] == ["No problems found. A worker is started every 60 min."]
         assert all(check.ok for check in run_checks().values())
         assert [worker.state(has_jobs=False) for worker in Worker.objects.expected().with_silence()] == ["between_runs"]
         assert not Worker.objects.alive()
