@@ -109,7 +109,7 @@ def test_overlapping_counts_are_explained_where_they_are_shown(admin):
     assert numbers_of(overview)[2] == "Limited 1 2 waiting for dependencies"
     assert all("“Limited” counts" in page for page in (overview, text_of(blocked)))
     assert "1 limited" in tasks and "Jobs are “limited”" in tasks
-    assert all("can be a minute old" in page for page in (overview, tasks))
+    assert all("can lack the last minute" in page and "killed worker" in page for page in (overview, tasks))
 
 
 def test_tasks_does_not_explain_limited_jobs_if_there_are_none(admin):

@@ -155,7 +155,7 @@ def test_the_overview_marks_lower_bounds(admin_client, settings, newsletters, to
 def test_the_command_says_that_successes_are_counted_later_than_failures(flags, failed):
     fail(failed)
 
-    assert "other attempts can take a minute to appear" in printed(*flags)
+    assert "The last minute can be missing" in printed(*flags)
 
 
 def attempts_by_task():
