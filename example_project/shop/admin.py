@@ -13,7 +13,8 @@ from .tasks import send_receipt
 class OrderAdmin(admin.ModelAdmin):
     list_display = ("id", "name", "email", "item", "total", "created_at", "receipt_sent_at")
     list_display_links = ("id", "name")
-    search_fields = ("name", "email")
+    search_fields = ("=id", "name", "email")
+    search_help_text = "Search by order number, name or e-mail address."
     readonly_fields = ("receipt_job", "receipt_sent_at", "created_at")
 
     def has_add_permission(self, request: HttpRequest) -> bool:

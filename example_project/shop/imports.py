@@ -17,7 +17,7 @@ from django.shortcuts import get_object_or_404, redirect, render
 from django.views.decorators.http import require_GET, require_http_methods
 
 from .forms import ImportForm
-from .jobs import find_job
+from .jobs import argument_of, find_job
 from .models import Import
 from .tasks import import_part, summarize_import
 
@@ -58,7 +58,8 @@ def start_import(submission_key: UUID, file_name: str, rows: list[dict[str, Any]
 def import_detail(request: HttpRequest, import_id: int) -> HttpResponse:
     """Show the progress of an import. The page fetches itself again until the import has finished."""
     shown = get_object_or_404(Import, pk=import_id)
-    progress = {"done": shown.row_count} if shown.summary else _progress(shown)
+    count = shown.row_count if shown.imported_count is None else shown.imported_count
+    progress = {"done": count} if shown.summary else _progress(shown)
     return render(request, "shop/import.html", {"import": shown, **progress})
 
 
@@ -70,8 +71,8 @@ def _progress(unfinished: Import) -> dict[str, Any]:
     for before, part in zip(range(0, unfinished.row_count, PART_ROWS), parts, strict=True):
         size = min(PART_ROWS, unfinished.row_count - before)
         jobs[f"orders {before + 1:,} to {before + size:,}"] = part
-        if part.status == "done":
-            done += size
+        if part.status == "done" and part.result:
+            done += len(argument_of(part.result))
         elif part.status == "running" and part.result and part.result.progress:
             done += int(part.result.progress.done)
     jobs["the summary"] = summary

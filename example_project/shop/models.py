@@ -30,6 +30,7 @@ class Import(models.Model):
 
     file_name = models.CharField(max_length=255)
     row_count = models.PositiveIntegerField()
+    imported_count = models.PositiveIntegerField(null=True, blank=True, help_text="Set together with the summary.")
     part_ids = models.JSONField(default=list, help_text="The ids of the jobs that import the parts.")
     summary_id = models.CharField(max_length=64, blank=True, help_text="The id of the job that summarizes the parts.")
     summary = models.CharField(max_length=100, blank=True, help_text="Empty until all parts are imported.")

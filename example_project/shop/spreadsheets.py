@@ -16,6 +16,7 @@ from typing import NamedTuple
 
 DELIMITERS = ",;\t|"
 MAX_TITLE_ROWS = 20  # above the header
+QUANTITY_HEADINGS = {"quantity", "qty", "count", "units", "pieces"}
 CURRENCY = re.compile(r"^(€|EUR)\s*|\s*(€|EUR)$", re.IGNORECASE)
 AMOUNT = re.compile(
     r"""
@@ -34,6 +35,10 @@ class Row(NamedTuple):
     line: int
     cells: list[str]
     text: str  # as in the file, with its quotes and delimiters
+    width: int  # the number of cells, including empty ones at the end
+
+    def cell(self, index: int) -> str:
+        return self.cells[index] if index < len(self.cells) else ""
 
 
 def read_rows(
@@ -45,23 +50,24 @@ def read_rows(
     *columns* maps each required column to its accepted headings, in lowercase letters only. Other columns are ignored.
     *amounts* are the columns that contain euros.
     """
-    rows, header = _find_header(_decode(data), columns)
+    titles, header, rows = _find_header(_decode(data), columns)
     positions = {}
     for column, headings in columns.items():
-        positions[column], *others = [index for index, cell in enumerate(header) if _letters(cell) in headings]
+        positions[column], *others = [index for index, cell in enumerate(header.cells) if _letters(cell) in headings]
         if others:
             raise Unreadable(f"The header has more than one column for “{column}”. Remove or rename the others.")
+    _check_titles(titles, header, positions.values())
     for row in rows:
-        line, cells, _ = row
-        if len(cells) > len(header):
+        if len(row.cells) > len(header.cells):
             raise Unreadable(
-                f"Line {line} has {len(cells)} values, but the header has {len(header)}. "
+                f"Line {row.line} has {len(row.cells)} values, but the header has {len(header.cells)}. "
                 "Put quotes around values that contain the delimiter."
             )
-        for column in amounts:
-            _check_unquoted_comma(row, positions[column])
-        if cells != header:
-            yield line, {column: cells[index] if index < len(cells) else "" for column, index in positions.items()}
+    for column in amounts:
+        _check_unquoted_commas(rows, header, positions[column])
+    for row in rows:
+        if row.cells != header.cells:
+            yield row.line, {column: row.cell(index) for column, index in positions.items()}
 
 
 def parse_euros(text: str) -> Decimal:
@@ -86,19 +92,33 @@ def _decode(data: bytes) -> str:
         ) from None
 
 
-def _find_header(text: str, columns: Mapping[str, Collection[str]]) -> tuple[Iterator[Row], list[str]]:
-    """Return the rows below the header, and the header. The delimiter is the one that reveals all *columns*."""
+def _find_header(text: str, columns: Mapping[str, Collection[str]]) -> tuple[list[Row], Row, list[Row]]:
+    """Return the rows above the header, the header, and the rows below. The right delimiter reveals all *columns*."""
     fewest_missing = list(columns)
     for delimiter in DELIMITERS:
-        rows = _split(text, delimiter)
+        rows, first_rows = _split(text, delimiter), []
         with suppress(Unreadable):  # With the wrong delimiter, quotes appear in the wrong places.
-            for _, cells, _ in islice(rows, MAX_TITLE_ROWS + 1):
-                found = {_letters(cell) for cell in cells}
+            for row in islice(rows, MAX_TITLE_ROWS + 1):
+                first_rows.append(row)
+                found = {_letters(cell) for cell in row.cells}
                 missing = [column for column, headings in columns.items() if found.isdisjoint(headings)]
-                if not missing:
-                    return rows, cells
                 fewest_missing = min(fewest_missing, missing, key=len)
-    raise Unreadable(f"The file needs a header row. These columns are missing: {', '.join(fewest_missing)}.")
+                if not missing:
+                    break
+        if not fewest_missing:
+            return first_rows[:-1], first_rows[-1], list(rows)
+    raise Unreadable(f"The file needs a header row at its top. These columns are missing: {', '.join(fewest_missing)}.")
+
+
+def _check_titles(titles: list[Row], header: Row, positions: Collection[int]) -> None:
+    """Refuse a row above the header that fills most columns, or has an address. Only titles are skipped."""
+    for row in titles:
+        values = [row.cell(index) for index in positions if row.cell(index)]
+        if len(values) > len(positions) / 2 or (len(values) > 1 and any("@" in value for value in values)):
+            raise Unreadable(
+                f"Line {row.line} has values, but is above the header in line {header.line}. "
+                "Move the header to the top, or delete the line if it is a title."
+            )
 
 
 def _split(text: str, delimiter: str) -> Iterator[Row]:
@@ -112,24 +132,43 @@ def _split(text: str, delimiter: str) -> Iterator[Row]:
             while cells and not cells[-1]:
                 cells.pop()
             if cells:
-                yield Row(line, cells, "".join(lines[line - 1 : reader.line_num]))
+                yield Row(line, cells, "".join(lines[line - 1 : reader.line_num]), len(row))
             line = reader.line_num + 1
     except csv.Error as error:
         raise Unreadable(f"Line {line} is not valid CSV ({error}). Check its quotes.") from None
 
 
-def _check_unquoted_comma(row: Row, position: int) -> None:
-    """Refuse ``24,90`` if its comma was read as the delimiter. With a spare column, the row isn't too long."""
-    pair = row.cells[position : position + 2]
+def _check_unquoted_commas(rows: list[Row], header: Row, position: int) -> None:
+    """
+    Refuse ``24,90`` if its comma may have been read as the delimiter. With a spare column, the row isn't too long.
+
+    They are two values if the row has its numbers where they belong. The heading of a quantity shows where that is, and
+    so does a row whose amount is clear.
+    """
+
+    def numbers_after(row: Row) -> tuple[int, ...]:
+        return tuple(index for index, cell in enumerate(row.cells) if index > position and cell.isdigit())
+
+    expected = {numbers_after(row) for row in rows if not _joined_amount(row, position)}
+    if _letters(header.cell(position + 1)) in QUANTITY_HEADINGS:
+        expected.add((position + 1,))
+    for row in rows:
+        fits = row.width == header.width and row.cell(position + 1).isdigit() and numbers_after(row) in expected
+        if not fits and (joined := _joined_amount(row, position)):
+            raise Unreadable(
+                f"Line {row.line}: “{joined}” could be one amount or two values. "
+                "Put quotes around the amount, or write it like 1234.50."
+            )
+
+
+def _joined_amount(row: Row, position: int) -> str:
+    """Return the cell at *position* with a comma and the next cell, if the line has that text and it is an amount."""
+    pair = [row.cell(position), row.cell(position + 1)]
     joined = ",".join(pair)
-    if len(pair) < 2 or not all(pair) or joined not in " ".join(row.text.split()):
-        return
+    if not all(pair) or joined not in " ".join(row.text.split()):
+        return ""
     match = AMOUNT.fullmatch(CURRENCY.sub("", joined))
-    if match and len(match["fraction"] or "") <= 3:
-        raise Unreadable(
-            f"Line {row.line}: “{joined}” could be one amount or two values. "
-            "Put quotes around the amount, or write it like 1234.50."
-        )
+    return joined if match and len(match["fraction"] or "") <= 3 else ""
 
 
 def _letters(heading: str) -> str:

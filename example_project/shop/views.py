@@ -16,7 +16,7 @@ from django.shortcuts import get_object_or_404, redirect, render
 from django.views.decorators.http import require_GET, require_http_methods
 
 from .forms import OrderForm
-from .jobs import find_job
+from .jobs import argument_of, find_job
 from .models import Order
 from .payments import CardDeclined, charge
 from .tasks import send_receipt
@@ -68,4 +68,11 @@ def order_detail(request: HttpRequest, order_id: int) -> HttpResponse:
     """Show an order and the status of its receipt job. This shop has no customer accounts, so anyone may see it."""
     order = get_object_or_404(Order, pk=order_id)
     receipt, status = find_job(send_receipt, order.receipt_id)
-    return render(request, "shop/order.html", {"order": order, "receipt": receipt, "status": status})
+    if status == "done":
+        order.refresh_from_db()  # The job may have finished since the order was read.
+    context = {"order": order, "receipt": receipt, "status": status}
+    if receipt is not None:
+        last_error = receipt.errors[-1].exception_class_path if receipt.errors else None
+        context["is_address_refused"] = last_error == "smtplib.SMTPRecipientsRefused"
+        context["is_for_another_order"] = str(argument_of(receipt)) != str(order.pk)
+    return render(request, "shop/order.html", context)

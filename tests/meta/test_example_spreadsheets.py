@@ -80,6 +80,62 @@ def test_a_clear_amount_may_be_followed_by_another_value(row, total):
     assert read_total("name;total;notes" if ";" in row else "name,total,notes", row) == total
 
 
+def read_totals(*lines):
+    rows = read_rows("\n".join(lines).encode(), {"total": {"total"}}, amounts=["total"])
+    return [values["total"] for _, values in rows]
+
+
+@pytest.mark.parametrize(
+    "lines",
+    [
+        ["name,total,Quantity", "Ada,25,2"],
+        ["name,total,Qty.,notes", "Ada,25,2,"],
+        ["name,total,quantity,notes", "Ada,25,2,urgent"],
+        ["name,total,Menge", "Bob,24.90,1", "Ada,25,2"],
+        ["name,total,quantity,zip", "Bob,24.90,1,10115", "Ada,25,2,10115"],
+    ],
+    ids=str,
+)
+def test_a_whole_amount_may_be_followed_by_a_column_of_numbers(lines):
+    assert read_totals(*lines)[-1] == "25"
+
+
+@pytest.mark.parametrize(
+    "lines",
+    [
+        ["name,total,quantity", "Ada,24,90,"],
+        ["name,total,quantity", "Ada,24,90 €"],
+        ["name,total,quantity,notes", "Ada,24,90,2"],
+        ["name,total,quantity,notes", "Ada,24,90"],
+        ["name,total,notes", "Bob,24.90,", "Ada,24,90"],
+        ["name,total,notes", "Bob,24.90,", "Ada,24,90 €"],
+        ["name,total,quantity,notes", "Bob,24.90,1,", "Ada,24,90,2"],
+    ],
+    ids=ascii,
+)
+def test_a_column_of_numbers_does_not_hide_a_split_amount(lines):
+    with pytest.raises(Unreadable, match="could be one amount or two values"):
+        read_totals(*lines)
+
+
+ORDER_COLUMNS = {name: {name} for name in ("name", "email", "item", "total")}
+
+
+def read_below(line):
+    return list(read_rows(f"{line}\nname,email,item,total\nZoë,zoe@example.com,Cup,2".encode(), ORDER_COLUMNS))
+
+
+@pytest.mark.parametrize("line", ["Ada,ada@example.com,Cup,2", "Ada,,Cup,2", "Ada,ada@example.com"])
+def test_an_order_above_the_header_is_refused(line):
+    with pytest.raises(Unreadable, match="Line 1 has values, but is above the header in line 2"):
+        read_below(line)
+
+
+@pytest.mark.parametrize("line", ["Orders,,,", "Exported,2026-03-01", "Questions to ada@example.com"])
+def test_a_title_above_the_header_is_skipped(line):
+    assert [line for line, _ in read_below(line)] == [3]
+
+
 @pytest.mark.parametrize(
     ("expected", "texts"),
     [
