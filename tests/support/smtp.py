@@ -2,6 +2,7 @@
 
 import email
 import email.policy
+import math
 import socketserver
 import threading
 from collections.abc import Iterator
@@ -26,6 +27,9 @@ class Server(socketserver.ThreadingTCPServer):
     *replies* has the reply for an address, a command such as "QUIT", the "greeting", or the "." that ends a message.
 
     After the reply HANG, the session is silent until the client disconnects. A message counts as received even so.
+
+    The server hangs up after *max_messages* in a session, and takes *max_recipients* for each. It confirms them only
+    while *confirming* is set.
     """
 
     daemon_threads = True
@@ -37,6 +41,9 @@ class Server(socketserver.ThreadingTCPServer):
         self.received: list[Received] = []
         self.asked: list[str] = []  # the address of every RCPT command
         self.sessions = 0
+        self.max_messages = self.max_recipients = math.inf
+        self.confirming = threading.Event()
+        self.confirming.set()
 
     @property
     def recipients(self) -> list[str]:
@@ -49,11 +56,13 @@ class Session(socketserver.StreamRequestHandler):
 
     def handle(self) -> None:
         self.server.sessions += 1
-        self.sender, self.accepted = "", []
+        self.sender, self.accepted, self.messages = "", [], 0
         with suppress(ConnectionError):
             self.reply(self.server.replies.get("greeting", "220 test"))
             for line in self.rfile:
                 self.reply(self.answer(line[:4].upper().decode(), line.partition(b"<")[2].partition(b">")[0].decode()))
+                if self.messages >= self.server.max_messages:
+                    return
 
     def answer(self, command: str, address: str) -> str:
         reply = self.server.replies.get(address or command, "221 Bye" if command == "QUIT" else "250 OK")
@@ -61,6 +70,7 @@ class Session(socketserver.StreamRequestHandler):
             self.sender, self.accepted = address, []
         elif command == "RCPT":
             self.server.asked.append(address)
+            reply = reply if len(self.accepted) < self.server.max_recipients else "452 Too many recipients"
             self.accepted += [address] if reply.startswith("250") else []
         elif command == "DATA":
             return self.receive() if self.accepted else "554 No valid recipients"
@@ -72,6 +82,8 @@ class Session(socketserver.StreamRequestHandler):
         content = b"".join(line.removeprefix(b".") for line in lines)
         if (reply := self.server.replies.get(".", "250 OK")) in ("250 OK", HANG):
             self.server.received.append(Received(self.sender, self.accepted, content))
+            self.messages += 1
+            self.server.confirming.wait()
         return reply
 
     def reply(self, text: str) -> None:
@@ -89,5 +101,6 @@ def smtp_server() -> Iterator[Server]:
         try:
             yield server
         finally:
+            server.confirming.set()
             server.shutdown()
             thread.join()

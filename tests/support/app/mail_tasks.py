@@ -3,7 +3,8 @@
 from django.core import mail
 from django.db import transaction
 
-from django_pgqueue import task
+from django_pgqueue import once, task
+from django_pgqueue.contrib.mail import EmailBackend
 
 
 @task(max_attempts=1)
@@ -33,3 +34,33 @@ def send_and_roll_back(recipient):
 @task
 async def send_from_the_event_loop(*recipients):
     return mail.send_mail("News", "Hello", None, recipients)
+
+
+@task(max_attempts=1)
+def send_in_a_loop(number):
+    for index in range(number):
+        mail.send_mail("News", "Hello", None, [f"reader{index}@example.com"])
+
+
+@task(atomic=True)
+def send_on_commit(recipient):
+    transaction.on_commit(lambda: mail.send_mail("News", "Hello", None, [recipient]))
+
+
+@task(atomic=True, max_attempts=1)
+def send_once_atomically(recipient):
+    once(recipient, EmailBackend(fail_silently=True).send_messages, [mail.EmailMessage(to=[recipient])])
+
+
+@task(max_attempts=1)
+def alert(recipient, through=0):
+    """Mail *recipient* from the last of a chain of jobs."""
+    if through:
+        alert.enqueue(recipient, through - 1)
+    else:
+        mail.send_mail("A job has failed", "", None, [recipient])
+
+
+@task
+def send_nothing():
+    pass
