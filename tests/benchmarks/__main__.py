@@ -33,6 +33,7 @@ from . import (  # noqa: E402
     lanes,
     latency,
     loads,
+    mail,
     memory,
     messages,
     mixed,
@@ -81,6 +82,7 @@ BENCHMARKS = {
     "keys": Benchmark(keys.cases, add_ratios=keys.add_ratios),
     "dependencies": Benchmark(dependencies.cases, add_ratios=dependencies.add_ratios),
     "messages": Benchmark(messages.cases, add_ratios=messages.add_ratios),
+    "mail": Benchmark(mail.cases, add_ratios=mail.add_ratios),
     "admin": Benchmark(admin.cases),
     "history": Benchmark(history.cases),
 }

@@ -109,6 +109,12 @@ def test_loads_runs_a_backlog_of_ordered_jobs(server, tmp_path):
     assert {"jobs_per_s", "claims_per_job"} <= run_once(server, tmp_path, "loads", "ordered-short-1").keys()
 
 
+@pytest.mark.slow
+@pytest.mark.extended
+def test_mail_logs_in_once_for_each_slot(server, tmp_path):
+    assert 1 <= run_once(server, tmp_path, "mail", "slots-4")["logins"] <= 4
+
+
 def test_a_wait_counts_as_late_only_while_a_slot_is_free():
     """The job waits from 5 to 50 ms, and all eight slots are taken from 10 to 30."""
     milliseconds = {**dict.fromkeys(range(8), 10), ~0: 30, 8: 50}

@@ -1,0 +1,32 @@
+"""The driver of the benchmark `mail`, for all its systems. It is also the app of django-celery-email's worker."""
+
+import json
+import os
+import sys
+import time
+
+import django
+from django.core.mail import send_mass_mail
+from django.core.management import call_command
+
+if os.environ["BENCH_SYSTEM"] == "django-celery-email":
+    from celery import Celery
+
+    app = Celery(broker=os.environ["BENCH_BROKER"], include=["djcelery_email.tasks"])
+
+
+def install() -> None:
+    call_command("migrate", verbosity=0)
+
+
+def queue(count: str) -> float:
+    """Queue *count* messages, and return the seconds that this took."""
+    messages = [("Our news", "We have new teapots.\n" * 50, None, [f"{n}@example.com"]) for n in range(int(count))]
+    began = time.monotonic()
+    send_mass_mail(messages)
+    return time.monotonic() - began
+
+
+if __name__ == "__main__":
+    django.setup()
+    print(json.dumps({"install": install, "queue": queue}[sys.argv[1]](*sys.argv[2:])))
