@@ -28,7 +28,7 @@ def future_times(connection: Connection, scope: Scope, reported: Sequence[Report
         for schedule in waiting[:SHOWN_NAMES]:
             yield _future_schedule(schedule, scope.backend)
     for worker in reported:
-        if worker.is_ahead_of_clock and not worker.has_stopped and worker.backend in (None, scope.backend):
+        if worker.is_ahead_of_clock and not worker.has_stopped and worker.backend == scope.backend:
             yield _future_heartbeat(worker, has_jobs=heartbeats.count_running_of(connection, worker) > 0)
 
 

@@ -135,6 +135,7 @@ def _create(alias):
     PAUSED_QUOTA.pause("1h")
     Schedule.for_task(report, "nightly", "0 3 * * *").save(using=alias)
     worker = {"hostname": "host", "process_id": 1, "backend": "default", "queues": "*", "concurrency": 4}
+    worker["serves"] = {"named": [], "excluded": []}
     return {
         **{job.metadata["name"]: job for job in Job.objects.all()},
         "active worker": Worker.objects.create(name="active", is_claiming=True, **worker),
