@@ -268,7 +268,7 @@ class TestUnresponsiveProcesses:
 
     @pytest.mark.slow
     def test_child_with_a_hung_control_loop_is_replaced_and_its_job_released(self, start_worker):
-        result = tasks.wedge_the_control_loop.enqueue("wedge")
+        result = tasks.wedge_the_control_loop.using(max_attempts=2).enqueue("wedge")
         worker = start_worker("--concurrency", "2", LEASE_SECONDS="600").wait_ready()
 
         worker.wait_for_log(r"Killing child \d+: its control loop has been stalled for 3\d s")
