@@ -20,8 +20,8 @@ class LastAttempts:
 
     def __init__(self, slots: int) -> None:
         self._slots = slots
-        self._kept_count = 0  # of all jobs so far
-        self._positions: deque[int] = deque()  # among those, of the last attempts that may not have started
+        self._kept_count = 0  # Kept jobs are numbered in order, so this is the number of the next.
+        self._positions: deque[int] = deque()  # the numbers of the last attempts that may be unfinished
         self._safe_size = inf  # of a claim that is unlikely to have more last attempts than there are slots
 
     def max_claim(self, unfinished: int) -> float:
@@ -34,17 +34,21 @@ class LastAttempts:
     def keep(self, jobs: Sequence[ClaimedJob], unfinished: int) -> int:
         """Record a claim of *jobs*. Return how many of the first to keep, which is at least one."""
         last = [index for index, job in enumerate(jobs) if job.attempts >= job.max_attempts]
-        count = len(jobs)
-        if last:
-            room = max(self._room(unfinished), 1)
-            # A surplus may be the beginning of a mailing, so the jobs before it say nothing about the next claim.
-            count, sample = (last[room], count - last[0]) if len(last) > room else (count, count)
-            self._positions.extend(self._kept_count + index for index in last[:room])
-            self._safe_size = self._slots * max(sample / len(last) / 2, 1)  # Half, because their spacing varies.
-        else:
-            self._safe_size = max(self._safe_size, 2 * count)
+        room = max(self._room(unfinished), 1)
+        has_surplus = len(last) > room
+        count = last[room] if has_surplus else len(jobs)  # The surplus starts at the first one that doesn't fit.
+        self._positions.extend(self._kept_count + index for index in last[:room])
         self._kept_count += count
+        self._safe_size = self._next_safe_size(len(jobs), last, has_surplus=has_surplus)
         return count
+
+    def _next_safe_size(self, claimed: int, last: list[int], *, has_surplus: bool) -> float:
+        """Estimate it from a claim of *claimed* jobs, of which those at the indexes *last* were last attempts."""
+        if not last:
+            return max(self._safe_size, 2 * claimed)
+        # A surplus may be the beginning of a mailing, so the jobs before it say nothing about the next claim.
+        jobs_per_last_attempt = (claimed - last[0] if has_surplus else claimed) / len(last)
+        return self._slots * max(jobs_per_last_attempt / 2, 1)  # Half, because their spacing varies.
 
     def _room(self, unfinished: int) -> int:
         """Return how many more last attempts may be held. Jobs start in order, so only the newest ones count."""
