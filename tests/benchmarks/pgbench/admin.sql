@@ -40,8 +40,9 @@ SELECT id, 1, 1, 'error', true, 'builtins.ConnectionRefusedError', md5(task_path
  WHERE status = 'failed'
  ORDER BY finished_at;
 
-INSERT INTO django_pgqueue_worker (name, hostname, process_id, queues, concurrency, seen_at)
-SELECT 'web-' || n || ':1', 'web-' || n, 1, '*', 8, now() + interval '1 day' FROM generate_series(0, 7) AS n;
+INSERT INTO django_pgqueue_worker (name, hostname, process_id, backend, queues, serves, concurrency, seen_at)
+SELECT 'web-' || n || ':1', 'web-' || n, 1, 'default', '*', '{"named": [], "excluded": []}', 8, now() + interval '1 day'
+  FROM generate_series(0, 7) AS n;
 
 -- Rolled up as workers do: one row per minute for 135 minutes, and one per 15 minutes before that.
 INSERT INTO django_pgqueue_figures (at, step, tasks)
