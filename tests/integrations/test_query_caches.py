@@ -34,12 +34,12 @@ async def aread(username):
 def read_during_a_change(username):
     def change_after_reading(execute, sql, *arguments):
         result = execute(sql, *arguments)
-        if sql.startswith("SELECT"):
+        if user.email != "changed":
+            user.email = "changed"
             user.save()
         return result
 
     [user] = User.objects.raw("SELECT * FROM auth_user WHERE username = %s", [username])
-    user.email = "changed"
     with connection.execute_wrapper(change_after_reading):
         read.call(username)
 """
