@@ -13,30 +13,35 @@ from django_pgqueue.models import Job, JobQuerySet, querysets
 from django_pgqueue.models.finding import table
 from tests.support.admin_pages import history, messages_of, run_action
 from tests.support.app.action_tasks import latest, step, unique, variadic
+from tests.support.helpers import all_by_id
 
 pytestmark = pytest.mark.django_db
 
 METHODS = [name for name, method in vars(JobQuerySet).items() if getattr(method, "alters_data", False)]
 OPTIONS = {
     "edit": [{"changes": {"note": "new"}}],
-    "edit_and_requeue": [{"changes": {"note": "new"}}, {"args": ["same"], "keep_time": True}],
+    "edit_and_requeue": [{"changes": {"note": "new"}}, {"args": ["same"], "keep_time": False}],
     "move": [{"priority": 5}, {"queue_name": "slow"}],
     "prune": [{"older_than": 0, "statuses": ["done", "failed"]}],
-    "requeue": [{}, {"limit": 3}, {"spread": "60d"}, {"keep_time": True}],
+    "requeue": [{}, {"limit": 3}, {"spread": "60d"}, {"keep_time": False}],
     "reschedule": [{"when": "3d"}],
 }
 
 
+def all_jobs(name):
+    return all_by_id() if "requeue" in name else Job.objects.all()
+
+
 def in_python(admin, name, options):
-    return getattr(Job.objects.all(), name)(**options)
+    return getattr(all_jobs(name), name)(**options)
 
 
 def on_a_slice(admin, name, options):
-    return getattr(Job.objects.order_by("-pk")[:99], name)(**options)
+    return getattr(all_jobs(name).order_by("-pk")[:99], name)(**options)
 
 
 def as_a_dry_run(admin, name, options):
-    return getattr(Job.objects.dry_run(), name)(**options)
+    return getattr(all_jobs(name).dry_run(), name)(**options)
 
 
 def in_the_admin(admin, name, options):

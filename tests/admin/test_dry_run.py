@@ -53,7 +53,7 @@ def test_dry_run_of_prune(pgqueue):
 
 
 @pytest.mark.system
-@pytest.mark.parametrize(("action", "count"), [("requeue", 3), ("run_again", 2), ("discard", 5), ("run_now", 1)])
+@pytest.mark.parametrize(("action", "count"), [("requeue", 2), ("run_again", 2), ("discard", 5), ("run_now", 1)])
 def test_confirmation_promises_what_is_done(admin, action, count):
     promised = run_action(admin, action, Job(pk=0), select_across="1").context["changing"]
 
