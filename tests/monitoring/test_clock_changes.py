@@ -75,7 +75,7 @@ def test_a_running_scheduler_logs_the_change_although_no_definition_has_changed(
     with SchedulingWorker("a", {"sync": definition(every="1m")}) as worker:
         worker.work()
         ScheduleProgress.objects.update(last_at=F("next_at") + HOURS - MINUTE, next_at=F("next_at") + HOURS)
-        worker.scheduler._polled_at += HOURS
+        worker.scheduler.reconciler._polled_at += HOURS
 
         worker.work()
 
@@ -145,7 +145,7 @@ def test_a_live_worker_keeps_its_definition_through_each_change(clock, by, other
         other.work()
         for _ in range(2):
             set_clock_back(by)
-            other.scheduler._polled_at += by
+            other.scheduler.reconciler._polled_at += by
             other.report()
             assert is_kept()
             clock.now += SILENT_AFTER_SECONDS - 1
