@@ -70,7 +70,7 @@ def order_detail(request: HttpRequest, order_id: int) -> HttpResponse:
     receipt, status = find_job(send_receipt, order.receipt_id)
     if status == "done":
         order.refresh_from_db()  # The job may have finished since the order was read.
-    context = {"order": order, "receipt": receipt, "status": status}
+    context: dict[str, Any] = {"order": order, "receipt": receipt, "status": status}
     if receipt is not None:
         last_error = receipt.errors[-1].exception_class_path if receipt.errors else None
         context["is_address_refused"] = last_error == "smtplib.SMTPRecipientsRefused"
