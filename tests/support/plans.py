@@ -16,6 +16,7 @@ CREATE UNLOGGED TABLE plans.django_pgqueue_jobattempt (
     LIKE django_pgqueue_jobattempt INCLUDING ALL EXCLUDING INDEXES
 ) WITH (autovacuum_enabled = off);
 CREATE UNLOGGED TABLE plans.django_pgqueue_effect (LIKE django_pgqueue_effect INCLUDING ALL);
+CREATE UNLOGGED TABLE plans.django_pgqueue_schedule (LIKE django_pgqueue_schedule INCLUDING ALL);
 CREATE UNLOGGED TABLE plans.django_pgqueue_jobdependency (LIKE django_pgqueue_jobdependency INCLUDING ALL);
 CREATE UNLOGGED TABLE plans.django_pgqueue_lanecall (LIKE django_pgqueue_lanecall INCLUDING ALL);
 CREATE UNLOGGED TABLE plans.django_pgqueue_lanefloor (LIKE django_pgqueue_lanefloor INCLUDING ALL);
