@@ -125,6 +125,25 @@ def test_a_receiver_learns_of_each_schedule_that_is_disabled(admin, request, sig
     assert saved == [(enabled, False)] and not Schedule.objects.filter(is_enabled=True)
 
 
+def test_a_receiver_gets_the_signal_of_a_real_save(admin, request, monkeypatch):
+    """Packages that track changed fields wrap save(), and rely on that in their receivers."""
+    schedule, calls, save = make_schedule(), [], Schedule.save
+
+    def tracking_save(self, **kwargs):
+        calls.append("save")
+        save(self, **kwargs)
+
+    def receiver(instance, **kwargs):
+        calls.append(instance)
+
+    monkeypatch.setattr(Schedule, "save", tracking_save)
+    post_save.connect(receiver, sender=Schedule)
+    request.addfinalizer(lambda: post_save.disconnect(receiver, sender=Schedule))
+    apply_to_all(admin, "schedule", "switch_off")
+
+    assert calls == ["save", schedule]
+
+
 @pytest.mark.django_db(transaction=True)
 def test_after_run_now_the_last_run_has_the_time_of_that_job(admin):
     schedule = make_schedule()
