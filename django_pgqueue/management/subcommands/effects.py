@@ -52,7 +52,7 @@ def manage_effects(command: Invocation) -> None:
     options = command.options
     if options["result"] is not None and not options["happened"]:
         raise CommandError("--result requires --happened.")
-    effects = with_state(Effect.of_all_tenants.using(command.backend.database)).order_by("-pk")
+    effects = with_state(Effect.objects.using(command.backend.database)).order_by("-pk")
     effects = effects.filter(pk__in=options["ids"]) if options["ids"] else effects.filter(IS_OPEN)
     effects = effects.filter(HOLDS_JOBS) if options["holding"] else effects
     if options["happened"] or options["not_happened"]:
