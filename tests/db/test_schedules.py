@@ -59,7 +59,7 @@ def test_one_worker_at_a_time_changes_definitions_and_others_serve_the_remaining
         schedules.lock_progress(first, [changing])
 
         assert not schedules.try_lock(connection)
-        assert schedules.lock_due(connection, [changing, other], 10) == [other]
+        assert schedules.lock_due(connection, [changing, other]) == [other]
 
 
 def test_only_the_named_definitions_of_the_worker_are_adopted():
@@ -104,7 +104,7 @@ def test_a_schedule_that_was_deleted_is_not_planned():
 def test_only_the_given_schedules_are_due_and_only_at_their_time():
     due, later, _ = planned("due"), planned("later", HOUR), planned("unlisted")
 
-    assert schedules.backlog(connection, [due, later]) == schedules.lock_due(connection, [due, later], 10) == [due]
+    assert schedules.backlog(connection, [due, later]) == schedules.lock_due(connection, [due, later]) == [due]
     assert [each.id for each in schedules.due(connection, [due])] == [due]
 
 
@@ -178,7 +178,7 @@ def test_an_adopted_definition_replaces_every_column():
 def test_the_most_overdue_schedule_comes_first():
     ids = [planned("a"), planned("b", -HOUR)]
 
-    assert schedules.backlog(connection, ids) == schedules.lock_due(connection, ids, 10) == ids[::-1]
+    assert schedules.backlog(connection, ids) == schedules.lock_due(connection, ids) == ids[::-1]
 
 
 def test_only_a_running_worker_of_the_backend_has_a_future_heartbeat():
