@@ -1,9 +1,13 @@
 """Tasks that send email."""
 
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
 from django.core import mail
-from django.db import transaction
+from django.db import connection, transaction
 
 from django_pgqueue import once, task
+from django_pgqueue.compat import task_enqueued
 from django_pgqueue.contrib.mail import EmailBackend
 
 
@@ -40,6 +44,24 @@ async def send_from_the_event_loop(*recipients):
 def send_in_a_loop(number):
     for index in range(number):
         mail.send_mail("News", "Hello", None, [f"reader{index}@example.com"])
+
+
+@task(max_attempts=1)
+def send_from_threads(*recipients):
+    """Send to all *recipients* at the same time, and return the number of database sessions that this took."""
+    barrier, sessions = threading.Barrier(len(recipients)), set()
+
+    def note_session(**signal):
+        sessions.add(connection.connection.info.backend_pid)
+
+    def send_to(recipient):
+        barrier.wait()
+        mail.send_mail("News", "Hello", None, [recipient])
+
+    task_enqueued.connect(note_session)
+    with ThreadPoolExecutor(len(recipients)) as threads:
+        list(threads.map(send_to, recipients))
+    return len(sessions)
 
 
 @task(atomic=True)
