@@ -11,7 +11,7 @@ from django_pgqueue import schedule
 from django_pgqueue.models import Job
 from django_pgqueue.schedules import declared
 from django_pgqueue.testing import advance_time, run_jobs
-from tests.support.documents import DOCS, ROOT, blocks, code, rows, section
+from tests.support.documents import DOCS, ROOT, block_with, blocks, code, rows, section
 from tests.support.examples import shop as shop
 from tests.support.limits import admit
 from tests.support.projects import Project, follow, new_database
@@ -115,6 +115,11 @@ class TestOptions:
         exec(OPTIONS["Wait for other jobs"], {**vars(shop.tasks), "result": result})
 
         assert [each.args for each in advance_time("2h")] == [[1], [7]]
+
+    def test_the_email_backend_is_the_one_in_the_tested_guide(self):
+        setting = "EMAIL_BACKEND = " + OPTIONS["Send email in the background"]
+
+        assert setting in block_with("howto/email.md", "EMAIL_BACKEND").text
 
 
 def startable_jobs():
