@@ -43,7 +43,7 @@ from django_pgqueue.db.client.reconnect import Stall
 from django_pgqueue.db.finalize import defer_finalize, finalize_isolating_errors
 from django_pgqueue.db.running import store_unlocked_progress
 from django_pgqueue.exceptions import ClaimLost
-from django_pgqueue.execution import attempt
+from django_pgqueue.execution import reporting
 from django_pgqueue.execution.attempt import FinishedAttempt
 from django_pgqueue.execution.progress import INTERVAL_SECONDS, log_not_stored
 from django_pgqueue.worker.claiming.claimer import Claimer
@@ -192,7 +192,7 @@ class CompletionHandler:
     def _complete(self, outcomes: Sequence[Outcome]) -> None:
         """Remove, count and report the jobs whose *outcomes* are committed."""
         self._wake_if_burst()
-        should_report_success = attempt.should_report_success()
+        should_report_success = reporting.should_report_success()
         completions: list[Completion] = []
         grouped: dict[tuple[str, str, type[Outcome]], list[FinishedAttempt]] = defaultdict(list)
         for outcome in outcomes:

@@ -8,7 +8,7 @@ import pytest
 from django.utils import translation
 
 from django_pgqueue.compat import task_finished
-from django_pgqueue.execution import attempt
+from django_pgqueue.execution import reporting
 from django_pgqueue.models import Job
 from django_pgqueue.worker import threads
 from django_pgqueue.worker.child.task_signals import OutcomeReporter
@@ -87,8 +87,8 @@ def stuck(monkeypatch):
         received.append(outcome)
         may_return.wait(PATIENCE_SECONDS)
 
-    monkeypatch.setattr(attempt, "send_task_finished", receive)
-    monkeypatch.setattr(attempt, "log", lambda attempted, outcome: written.append(outcome))
+    monkeypatch.setattr(reporting, "send_task_finished", receive)
+    monkeypatch.setattr(reporting, "log", lambda attempted, outcome: written.append(outcome))
     reporter = OutcomeReporter("default")
     with reporter.log.writing(always):
         reporter.start()
@@ -137,7 +137,7 @@ def test_a_recovered_job_is_signalled_only_while_it_is_a_dead_letter_of_a_known_
 
     with receiving(task_finished, lambda task_result, **kwargs: signalled.append(task_result.id)):
         for job_id in (unchanged, requeued, discarded):
-            attempt.send_task_finished_for_dead_letter(job_id, "default")
-        attempt.send_task_finished_for_dead_letter(unchanged, "removed")
+            reporting.send_task_finished_for_dead_letter(job_id, "default")
+        reporting.send_task_finished_for_dead_letter(unchanged, "removed")
 
     assert signalled == [str(unchanged)]
