@@ -129,14 +129,16 @@ def startable_jobs():
 
 def test_the_figures_are_those_of_the_performance_page():
     orm, pooler, memory = map(medians, ["ORM tasks", "Behind a pooler", "Memory"])
-    celery = list(map(max, orm["Celery, prefork"], orm["Celery, threads"]))
+    defaults = {
+        "django_pgqueue,": orm["django_pgqueue, one process"][2],
+        "Celery bridge,": orm["Celery bridge, a process per slot"][0],
+        "Celery,": orm["Celery, prefork"][0],
+    }
     text = section(README, "Performance")
 
-    assert [[int(cell) for cell in cells[1:]] for cells in rows(text)] == [
-        orm["django_pgqueue"][::2],
-        orm["Celery bridge, processes"],
-        celery[::2],
-        celery[1::2],
+    assert [[int(cell.replace(",", "")) for cell in cells[1:3]] for cells in rows(text)] == [
+        [default, max(max(rates) for name, rates in orm.items() if name.startswith(system))]
+        for system, default in defaults.items()
     ]
     systems = ["django_pgqueue", "Celery, prefork", "django_pgqueue, `--preload all`", "Celery with `gc.freeze()`"]
     assert [int(each) for each in re.findall(r"ran (\d+)", text)] == [pooler[name][0] for name in systems[:2]]
