@@ -7,6 +7,7 @@ from django_pgqueue.db import schedules
 from django_pgqueue.db.declarations import declare
 from django_pgqueue.db.workers import WorkerReport, report_worker
 from django_pgqueue.models import Schedule, ScheduleProgress, Worker
+from tests.support.app.tasks import add, nothing
 from tests.support.helpers import actor
 from tests.support.jobs import insert
 from tests.support.rows import HOUR, ago, from_now, unchanged, while_committing
@@ -125,6 +126,36 @@ def test_the_last_job_is_active_if_it_runs_or_another_worker_has_just_enqueued_i
 
     assert schedules.with_active_jobs(connection, ids, [own]) == active
     assert schedules.with_live_jobs(connection, ids) == {*active, own, retrying, old}
+
+
+def test_missed_ticks_wait_only_for_their_last_job_or_a_job_of_their_task_with_their_key():
+    def catching_up(name, key=None, last_job_id=None, **columns):
+        keys = {"job_key": key} if key else {}
+        return planned(name, progress={"last_job_id": last_job_id}, missed="all", keys=keys, **columns)
+
+    insert(task_path=nothing.module_path, job_key="held")
+    insert(task_path=add.module_path, job_key="of another task")
+    waiting = {
+        catching_up("key is held", "held"),
+        catching_up("overlaps, but its key is held", "held", overlap=True),
+        catching_up("last job has another key", "free", insert()),
+    }
+    others = [
+        catching_up("key is free", "free", insert("cancelled")),
+        catching_up("same key", "of another task"),
+        catching_up("overlaps", None, insert(), overlap=True),
+    ]
+    catching_up("unlisted", "held")
+
+    assert schedules.waiting(connection, [*waiting, *others]) == waiting
+
+
+@pytest.mark.parametrize("column", ["last_at", "skipped_at"])
+def test_a_schedule_whose_last_tick_is_in_the_future_waits_for_the_clock_in_its_queue(column):
+    waiting = planned("a", 2 * HOUR, {column: from_now(HOUR)}, queue_name="email")
+
+    assert [each.id for each in schedules.waiting_for_clock(connection, "default", ["email"])] == [waiting]
+    assert schedules.waiting_for_clock(connection, "default", ["reports"]) == []
 
 
 def test_each_tick_records_its_own_result():
