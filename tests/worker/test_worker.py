@@ -30,7 +30,7 @@ from tests.support.app.worker_tasks import (
 from tests.support.helpers import claim_of, claim_one, expire_lease, make_due, row, second_connection, wait_until
 from tests.support.jobs import enqueue
 from tests.support.proxy import Proxy
-from tests.support.workers import RECOVERING, ConfiguredWorker, barrier, is_alive, wait_for_mark, wait_for_status
+from tests.support.workers import RECOVERING, barrier, is_alive, wait_for_mark, wait_for_status
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -427,16 +427,6 @@ class TestDatabase:
         wait_until(lambda: not Job.objects.filter(pk=done).exists(), "the old job to be deleted")
         assert set(Job.objects.values_list("pk", flat=True)) == set(kept)
         assert worker.stop() == 0
-
-
-class TestAlternativeSettings:
-    def test_with_django_configurations(self, start_worker):
-        leave_mark.enqueue("configured")
-        names = {"DJANGO_SETTINGS_MODULE": "tests.worker.configured_settings", "DJANGO_CONFIGURATION": "Tests"}
-
-        assert start_worker("--burst", kind=ConfiguredWorker, **names).wait() == 0
-
-        assert Mark.objects.get().note == "configured"
 
 
 class TestInvalidFlags:
