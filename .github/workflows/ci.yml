@@ -23,13 +23,13 @@ jobs:
     timeout-minutes: 45
     container:
       # .ci/run installs Debian's packages as root, and Debian 12 has the oldest supported PostgreSQL.
-      image: python:3.11-bookworm
+      image: python:3.15-bookworm
       # Tests leave orphans that must be reaped, and create PID and network namespaces. PostgreSQL and Chromium need shared memory.
       options: --init --privileged --shm-size 2g
     strategy:
       fail-fast: false
       matrix:
-        stage: [lint, docs, demo, test, django52, chaos, network, system, django60, outages, extended, versions, lowest, postgres19, windows, prerelease]
+        stage: [lint, docs, demo, test, postgres15, chaos, network, system, outages, extended, postgres19, prerelease]
         exclude:
           # Another project's pre-release must not block a change, so only weekly and manual runs include them.
           - stage: ${{ (github.event_name == 'push' || github.event_name == 'pull_request') && 'prerelease' || '' }}
@@ -40,10 +40,9 @@ jobs:
           persist-credentials: false
       - name: Let Git read a checkout that another user owns
         run: git config --system --add safe.directory "$GITHUB_WORKSPACE"
-      - name: Install micromamba, which provides Python 3.12 to 3.15
-        uses: mamba-org/setup-micromamba@v2
+      - uses: actions/setup-node@v6
         with:
-          init-shell: none
+          node-version: 26
       - run: .ci/run ${{ matrix.stage }}
 
   # These two jobs have never run, so they must not block a pull request yet. Remove continue-on-error once they pass.
@@ -57,7 +56,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.14"
+          python-version: "3.15"
       - run: make demo
       - run: make test
 
@@ -75,7 +74,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.14"
+          python-version: "3.15"
       - run: Get-Service postgresql* | Set-Service -StartupType Manual -PassThru | Start-Service
       - run: python -m venv .venv
       - run: .venv/Scripts/python -m pip install ".[celery]" "psycopg[binary]" pytest

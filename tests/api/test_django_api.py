@@ -23,7 +23,7 @@ pytestmark = pytest.mark.django_db
 
 
 def build_as_django_does(function, **options):
-    """Django 6.1's decorator passes its extra options to the backend's task class. Earlier ones take none."""
+    """Django's decorator passes its extra options to the backend's task class."""
     defaults = {"priority": 0, "queue_name": "default", "backend": "default", "run_after": None}
     return task_backends["default"].task_class(func=function, **defaults | options)
 

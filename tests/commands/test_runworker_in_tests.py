@@ -24,7 +24,7 @@ def run_burst(**flags):
     call_command("runworker", burst=True, **flags)
 
 
-@pytest.mark.filterwarnings("ignore:Django 2028")  # wants MAILERS, which older releases do not know
+@pytest.mark.filterwarnings("ignore:Django 2028")  # The suite's settings have no MAILERS.
 class WorkerInTestsMixin:
     """Tasks see the environment that the test runner and the test set up."""
 
