@@ -10,22 +10,16 @@ from unittest import mock
 import pytest
 from asgiref.sync import async_to_sync
 from django.db import transaction
+from django.tasks import task as django_task
 
 from django_pgqueue import task
 from django_pgqueue.compat import Task as DjangoTask
-from django_pgqueue.compat import task_backends
 from django_pgqueue.models import Job
 from django_pgqueue.tasks import InvalidTaskOption
 from django_pgqueue.testing import run_jobs
 from tests.support.app import keyed_tasks
 
 pytestmark = pytest.mark.django_db
-
-
-def build_as_django_does(function, **options):
-    """Django's decorator passes its extra options to the backend's task class."""
-    defaults = {"priority": 0, "queue_name": "default", "backend": "default", "run_after": None}
-    return task_backends["default"].task_class(func=function, **defaults | options)
 
 
 def by_account(account_id):
@@ -45,7 +39,7 @@ OPTIONS = [
 
 @pytest.mark.parametrize("options", OPTIONS, ids=lambda options: next(iter(options)))
 def test_each_option_means_the_same_on_djangos_decorator(options):
-    ours, djangos = task(by_account, **options), build_as_django_does(by_account, **options)
+    ours, djangos = task(by_account, **options), django_task(by_account, **options)
 
     different = {each.name for each in fields(ours) if getattr(ours, each.name) != getattr(djangos, each.name)}
 
@@ -58,7 +52,7 @@ def test_those_cases_cover_every_option():
 
 def test_a_template_with_an_unknown_name_is_refused_on_djangos_decorator():
     with pytest.raises(InvalidTaskOption, match="by_account: job_key names 'order_id'"):
-        build_as_django_does(by_account, job_key="{order_id}")
+        django_task(by_account, job_key="{order_id}")
 
 
 @pytest.mark.parametrize("key", ["n:{n}", "{n:05}", "{n!r}"])
