@@ -9,6 +9,7 @@ from celery.app.task import extract_exec_options
 
 from django_pgqueue import registry, schedules
 from django_pgqueue.execution import attempt
+from django_pgqueue.execution.task_settings import timeout_of
 from django_pgqueue.models import Job, Schedule
 from django_pgqueue.testing import run_jobs
 from tests.support import precedence
@@ -55,7 +56,7 @@ OPTIONS = {
     "queue": (["email", "slow"], lambda: finished_job().queue_name),
     "rate_limit": (["2/s", "3/s"], lambda: f"{finished_job().lane_rate}/s"),
     "soft_time_limit": ([30, 60], soft_time_limit),
-    "time_limit": ([30, 60], lambda: attempt.timeout_of(attempt.run(claim_one(), None).running.task, "default")),
+    "time_limit": ([30, 60], lambda: timeout_of(attempt.run(claim_one(), None).running.task, "default")),
 }
 
 

@@ -341,7 +341,7 @@ def test_no_call_leaks_out_of_a_test():
 
 @commits
 def test_async_code_is_told_if_its_sync_thread_is_busy(monkeypatch):
-    monkeypatch.setattr(sources, "BUSY_SECONDS", 0)
+    monkeypatch.setattr(sources.synchronous, "BUSY_SECONDS", 0)
     is_busy, may_end = threading.Event(), threading.Event()
 
     async def view():

@@ -8,7 +8,7 @@ from django.db import IntegrityError, connection, connections, transaction
 
 from django_pgqueue import Fail, Retry, Snooze, task
 from django_pgqueue.compat import InvalidTask, TaskResultStatus
-from django_pgqueue.core.outcomes import Failed, Released, Retried, Succeeded
+from django_pgqueue.core.outcomes import ErrorRecord, Failed, Released, Retried, Succeeded
 from django_pgqueue.exceptions import ClaimLost, TransactionEnded
 from django_pgqueue.execution import attempt
 from django_pgqueue.execution.atomic import atomically
@@ -354,7 +354,7 @@ class TestUnknownCommit:
     def test_row_done_at_our_version_is_our_commit(self, outcome_class):
         ran = run_one(lambda: 5)
         claim = ran.outcome.claim
-        error = attempt.ErrorRecord.of(OSError("connection lost"))
+        error = ErrorRecord.of(OSError("connection lost"))
         uncertain = Retried(claim, 0, error) if outcome_class is Retried else Failed(claim, error)
 
         settlement = Job.objects.settle([uncertain])

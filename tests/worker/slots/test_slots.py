@@ -14,7 +14,7 @@ from django.db import connection, connections, transaction
 
 from django_pgqueue.core.outcomes import Failed, Retried, Succeeded
 from django_pgqueue.exceptions import ClaimLost, Interrupted, Interruption, TaskCancelled, TaskTimeout
-from django_pgqueue.execution.attempt import FinishedAttempt, RunningAttempt
+from django_pgqueue.execution.running import FinishedAttempt, RunningAttempt
 from django_pgqueue.worker.slots.job import InFlightJob
 from django_pgqueue.worker.slots.stopping.interrupter import STARTUP_POLL_SECONDS, Interrupter
 from tests.support.app import tasks
