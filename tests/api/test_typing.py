@@ -14,7 +14,7 @@ from tests.support.documents import ROOT
 
 SAMPLE = Path(__file__).parent / "typing_sample.py"
 EXPECTED = {number for number, line in enumerate(SAMPLE.read_text().splitlines(), 1) if line.endswith("# error")}
-PYRIGHT = "pyright@1.1.414"  # Microsoft's own package, from npm
+PYRIGHT = "pyright@latest"  # Microsoft's own package, from npm
 
 
 def output_of(*command):

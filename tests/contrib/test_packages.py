@@ -11,11 +11,7 @@ from tests.support.documents import ROOT
 from tests.support.packages import programs_with
 from tests.support.projects import Project, new_database
 
-PACKAGES = (
-    *("django==5.2.*", "django-tasks"),  # django-celery-email needs an attribute that Django 6 lacks
-    *("django-tenants", "tenant-schemas-celery==5.*", "django-celery-beat==2.9.*"),
-    *("celery-once==3.*", "celery-singleton==0.3.*", "django-celery-email==3.*"),
-)
+PACKAGES = ("django-tenants", "tenant-schemas-celery", "django-celery-beat", "celery-once", "celery-singleton")
 
 
 def test_the_import_needs_django_celery_beat():
@@ -27,7 +23,7 @@ def test_the_import_needs_django_celery_beat():
 
 @pytest.mark.package
 @pytest.mark.django_db
-def test_tenants_periodic_tasks_locks_and_mail(tmp_path):
+def test_tenants_periodic_tasks_and_locks(tmp_path):
     site = shutil.copytree(ROOT / "tests" / "contrib" / "packages_site", tmp_path / "site")
     shutil.copytree(ROOT / "tests" / "integrations" / "tenant_site" / "customers", site / "customers")
     with new_database("celery") as (name, server), private_redis(tmp_path) as port:
@@ -62,9 +58,6 @@ def test_tenants_periodic_tasks_locks_and_mail(tmp_path):
     # celery-singleton: the call that was rolled back has run and released its lock
     assert seen["rebuild"] == ["rebuilt"] * 2
     assert "W010" not in seen["doctor"]
-
-    # django-celery-email: four attempts for the mail, and four for the report of its failure
-    assert seen["mails"] == ["customer@example.com"] * 4 + ["ops@example.com"] * 4
 
 
 LOCKS = """

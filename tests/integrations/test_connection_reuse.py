@@ -16,10 +16,10 @@ pytestmark = [pytest.mark.package, pytest.mark.pgbouncer, pytest.mark.django_db(
 
 PACKAGES = (
     "celery",
-    "django-prometheus==2.5.*",
-    "django-tenants==4.*",
-    "elastic-apm==6.*",
-    "newrelic==14.*",
+    "django-prometheus",
+    "django-tenants",
+    "elastic-apm",
+    "newrelic",
     "opentelemetry-instrumentation-psycopg",
     "opentelemetry-sdk",
 )

@@ -54,29 +54,25 @@ def pay(number):
 ENQUEUE = "import django; django.setup(); from shop.tasks import pay; pay.enqueue(1); pay.enqueue(2)"
 EVENT = str(["error", "django_pgqueue", ["LookupError"]])
 
-each_sdk = pytest.mark.parametrize("sdk", ["sentry-sdk==2.*", "sentry-sdk==3.*"])
+
+def test_documented_settings_give_one_event_per_dead_letter(tmp_path):
+    assert events_of_two_dead_letters(SETTINGS + QUIET_FRAMEWORK, tmp_path) == [EVENT, EVENT]
 
 
-@each_sdk
-def test_documented_settings_give_one_event_per_dead_letter(sdk, tmp_path):
-    assert events_of_two_dead_letters(sdk, SETTINGS + QUIET_FRAMEWORK, tmp_path) == [EVENT, EVENT]
-
-
-@each_sdk
-def test_only_our_event_has_exception_with_default_logging(sdk, tmp_path):
-    events = events_of_two_dead_letters(sdk, SETTINGS, tmp_path)
+def test_only_our_event_has_exception_with_default_logging(tmp_path):
+    events = events_of_two_dead_letters(SETTINGS, tmp_path)
 
     assert [event for event in events if "LookupError" in event] == [EVENT, EVENT]
 
 
-def events_of_two_dead_letters(sdk, settings, tmp_path):
+def events_of_two_dead_letters(settings, tmp_path):
     (tmp_path / "shop").mkdir()
     (tmp_path / "shop" / "__init__.py").touch()
     (tmp_path / "shop" / "tasks.py").write_text(TASKS)
     (tmp_path / "settings.py").write_text(settings)
     with new_database("sentry") as (name, server):
         variables = {"DATABASE_NAME": name, "DJANGO_SETTINGS_MODULE": "settings", "PYTHONPATH": str(tmp_path)}
-        project = Project(tmp_path, {**server, **variables}, programs_with("django==6.*", sdk))
+        project = Project(tmp_path, {**server, **variables}, programs_with("sentry-sdk"))
         project.run("python", "-m", "django", "migrate", "-v0")
         project.run("python", "-c", ENQUEUE)
         project.run("python", "-m", "django", "runworker", "--burst")

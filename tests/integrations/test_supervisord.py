@@ -51,7 +51,7 @@ def supervisord(tmp_path):
         (tmp_path / name).write_text(text)
     environment = {"DATABASE_NAME": connection.settings_dict["NAME"], "DJANGO_SETTINGS_MODULE": "settings"}
     environment |= {**server_environment(), "PYTHONPATH": str(ROOT)}
-    executable = programs_with("supervisor==4.*") / "supervisord"
+    executable = programs_with("supervisor") / "supervisord"
 
     def running(section, **variables):
         section = section.replace("/srv/mysite/.venv/bin/python", sys.executable).replace("/srv/mysite", str(tmp_path))

@@ -169,7 +169,7 @@ def test_a_worker_command_shares_one_import_through_a_replacement_and_a_shutdown
 
 @pytest.mark.package
 def test_after_step_one_of_celerys_guide_an_old_redis_broker_can_be_drained(tmp_path, environment):
-    programs = install(tmp_path / "venv", "pip", "celery==5.4.*", "kombu==5.4.*", "redis==5.0.*")
+    programs = install(tmp_path / "venv", "pip", "celery[redis]")
     variables = {"PIP_CACHE_DIR": str(FOLDER / "cache"), "PIP_COMPILE": "false"}
     site = Site(tmp_path, environment, programs)
     site.write(FILES)
@@ -178,7 +178,7 @@ def test_after_step_one_of_celerys_guide_an_old_redis_broker_can_be_drained(tmp_
         old_broker = f"redis://127.0.0.1:{port}/0"
         site.run("python", "-c", SEND_TO_OLD_BROKER, old_broker)
 
-        Project(ROOT, variables, programs).run("bash", "-c", block(CELERY, "sh", "pip install"))
+        Project(ROOT, variables, programs).run("bash", "-c", block(CELERY, "sh", 'pip install ".'))
         site.write({"mysite/settings.py": block(CELERY, "python", "PgQueueBackend")})
         site.run("python", "manage.py", "migrate")
         drain = block(CELERY, "sh", "CELERY_BROKER_READ_URL").replace("redis://localhost:6379/0", old_broker)

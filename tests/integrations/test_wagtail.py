@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.package, pytest.mark.django_db]
 def site_with(settings, database, folder):
     name, server = database
     variables = {"DATABASE_NAME": name, "DJANGO_SETTINGS_MODULE": settings, "MEDIA_ROOT": str(folder / settings)}
-    return Project(SITE, {**server, **variables}, programs_with("wagtail==8.1.*"))
+    return Project(SITE, {**server, **variables}, programs_with("wagtail"))
 
 
 def edit(site, *workers):

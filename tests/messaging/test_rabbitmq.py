@@ -334,7 +334,7 @@ REPEAT = "from django_pgqueue.models import Job; Job.objects.update(status='pend
 @pytest.fixture
 def project(rabbit, tmp_path):
     files = {"mysite/settings.py": SETTINGS, "shop/__init__.py": "", "shop/reports.py": REPORTS, "reports": ""}
-    with project_of("operations/scaling.md", files, tmp_path, rabbit, programs=programs_with("celery==5.*")) as project:
+    with project_of("operations/scaling.md", files, tmp_path, rabbit, programs=programs_with("celery")) as project:
         yield project
 
 

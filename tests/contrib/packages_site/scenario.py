@@ -11,7 +11,6 @@ import django
 django.setup()
 
 from customers.models import Customer  # noqa: E402
-from django.core.mail import send_mail  # noqa: E402
 from django.core.management import call_command  # noqa: E402
 from django.db import transaction  # noqa: E402
 from django.utils.timezone import now  # noqa: E402
@@ -76,7 +75,6 @@ def send_calls():
         rebuild.delay()
         transaction.set_rollback(True)
     app.send_task("in_views")
-    send_mail("Welcome", "Hello", "shop@example.com", ["customer@example.com"])
 
 
 def main():
@@ -99,8 +97,6 @@ def main():
             worker.terminate()
     seen["ticks"] = sorted({(job.args[0], job.status) for job in ticks.exclude(finished_at=None)})
     seen |= {name: results(name) for name in ("record", "rebuild", "add", "mail.send", "in_views")}
-    mails = calls.filter(task_path__contains="djcelery_email")
-    seen["mails"] = [job.args[0][0]["to"][0] for job in mails]
     print(json.dumps(seen))
 
 

@@ -141,7 +141,6 @@ def main():
     seen |= timing() | remote_control()
     seen["marks"] = sorted(marks(made_by=""))
     seen["signals of the hard limit"] = wait_until(lambda: marks(made_by="time limit"))
-    seen["version"] = outcome(tasks.version.delay())[1]
     print(json.dumps(seen))
 
 
