@@ -103,7 +103,12 @@ class Migration(QueueMigration):
         WithShortLock(
             ["job"],
             RunPostgreSQL(
-                [sql.read("lanes_2"), sql.read("deferred_calls_1")],
+                [
+                    sql.read("superseded/lane_trigger_2"),
+                    sql.read("lanes_2"),
+                    sql.read("superseded/enqueue_deferred_1"),
+                    sql.read("deferred_calls_1"),
+                ],
                 [UNDO_SQL, RELEASED_FUNCTIONS_SQL, sql.read("job_ids_2")],
             ),
         ),

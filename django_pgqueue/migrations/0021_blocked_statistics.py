@@ -24,7 +24,7 @@ class Migration(QueueMigration):
         WithShortLock(
             ["queues_now", "ended"],
             RunPostgreSQL(
-                [sql.read("views_2")],
+                [sql.read("superseded/blocked_jobs_0"), sql.read("superseded/views_2")],
                 # Replacing a view cannot remove a column.
                 [
                     "ALTER VIEW django_pgqueue_queues_now RENAME TO django_pgqueue_queues_before",

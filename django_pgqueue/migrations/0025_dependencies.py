@@ -110,5 +110,8 @@ class Migration(QueueMigration):
             constraint=models.UniqueConstraint(fields=("job", "depends_on"), name="pgqueue_dependency"),
         ),
         RunPostgreSQL([*GRANTS_SQL], RunPostgreSQL.noop),
-        WithShortLock(["job"], RunPostgreSQL([sql.read("dependencies_1")], [UNDO_SQL])),
+        WithShortLock(
+            ["job"],
+            RunPostgreSQL([sql.read("superseded/dependency_requests_0"), sql.read("dependencies_1")], [UNDO_SQL]),
+        ),
     ]

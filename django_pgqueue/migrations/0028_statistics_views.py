@@ -11,11 +11,16 @@ class Migration(QueueMigration):
         WithShortLock(
             ["queues_now", "ended", "expired"],
             RunPostgreSQL(
-                [sql.read("views_3"), copy_privileges("django_pgqueue_ended", "django_pgqueue_expired")],
+                [
+                    sql.read("superseded/blocked_jobs_0"),
+                    sql.read("views_3"),
+                    copy_privileges("django_pgqueue_ended", "django_pgqueue_expired"),
+                ],
                 # Replacing a view cannot remove a column.
                 [
                     "ALTER VIEW django_pgqueue_queues_now RENAME TO django_pgqueue_queues_before",
-                    sql.read("views_2"),
+                    sql.read("superseded/blocked_jobs_0"),
+                    sql.read("superseded/views_2"),
                     copy_privileges("django_pgqueue_queues_before", "django_pgqueue_queues_now"),
                     "DROP VIEW django_pgqueue_queues_before, django_pgqueue_expired",
                 ],

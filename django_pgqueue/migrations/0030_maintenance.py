@@ -47,7 +47,7 @@ class Migration(QueueMigration):
                 field=models.DateTimeField(blank=True, null=True, verbose_name="stopped at"),
             ),
             RunPostgreSQL(sql.read("lane_cursors_1"), "DROP FUNCTION pgqueue_priority_raised CASCADE"),
-            RunPostgreSQL(sql.read("pruning_1"), "DROP FUNCTION pgqueue_jobs_with_dependents"),
+            RunPostgreSQL(sql.read("superseded/pruning_1"), "DROP FUNCTION pgqueue_jobs_with_dependents"),
             RunPostgreSQL(
                 [sql.read("cancelled_view_1"), copy_privileges("django_pgqueue_ended", "django_pgqueue_cancelled")],
                 "DROP VIEW django_pgqueue_cancelled",

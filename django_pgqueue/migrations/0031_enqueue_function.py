@@ -1,9 +1,6 @@
 from .. import sql
 from ._operations import QueueMigration, RunPostgreSQL
 
-# The first function of the file.
-EARLIER_REQUESTS_SQL = "".join(sql.read("dependencies_1").partition("END $$;")[:2])
-
 
 class Migration(QueueMigration):
     dependencies = [
@@ -11,6 +8,6 @@ class Migration(QueueMigration):
     ]
 
     operations = [
-        RunPostgreSQL([sql.read("enqueue_1")], ["DROP FUNCTION pgqueue_enqueue"]),
-        RunPostgreSQL([sql.read("dependency_requests_1")], [EARLIER_REQUESTS_SQL]),
+        RunPostgreSQL([sql.read("superseded/enqueue_1")], ["DROP FUNCTION pgqueue_enqueue"]),
+        RunPostgreSQL([sql.read("dependency_requests_1")], [sql.read("superseded/dependency_requests_0")]),
     ]

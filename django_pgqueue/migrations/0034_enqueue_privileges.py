@@ -9,5 +9,5 @@ class Migration(QueueMigration):
 
     operations = [
         RunPostgreSQL([sql.read("expiry_1")], ["DROP FUNCTION pgqueue_unanswered_jobs"]),
-        RunPostgreSQL([sql.read("enqueue_2")], [sql.read("enqueue_1")]),
+        RunPostgreSQL([sql.read("enqueue_2")], [sql.read("superseded/enqueue_1")]),
     ]

@@ -1,8 +1,6 @@
 from .. import sql
 from ._operations import QueueMigration, RunPostgreSQL
 
-RELEASED_FUNCTION_SQL = sql.read("views_3").partition("-- The current contents of each queue.")[0]
-
 
 class Migration(QueueMigration):
     dependencies = [
@@ -10,5 +8,5 @@ class Migration(QueueMigration):
     ]
 
     operations = [
-        RunPostgreSQL([sql.read("blocked_jobs_1")], [RELEASED_FUNCTION_SQL]),
+        RunPostgreSQL([sql.read("blocked_jobs_1")], [sql.read("superseded/blocked_jobs_0")]),
     ]

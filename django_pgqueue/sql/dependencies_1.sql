@@ -2,21 +2,6 @@
 --
 -- These are triggers so that they also cover earlier releases, restores and handwritten SQL.
 
--- Have a worker read the table of dependency checks. *queue* selects the sleeping workers to notify.
--- Superseded: the current definition is in dependency_requests_1.sql.
-CREATE OR REPLACE FUNCTION pgqueue_request_dependency_checks(queue text) RETURNS void LANGUAGE plpgsql AS $$
-DECLARE
-    jobs int := 'django_pgqueue_job'::regclass::oid::int;
-BEGIN
-    PERFORM pgqueue_request_check('dependencies', clock_timestamp());
-    -- As in db/notifications.py.
-    IF queue IS NOT NULL AND NOT (
-        pg_try_advisory_xact_lock_shared(jobs, hashtext(queue) & 63) AND pg_try_advisory_xact_lock_shared(jobs, 64)
-    ) THEN
-        PERFORM pg_notify('django_pgqueue', queue);
-    END IF;
-END $$;
-
 CREATE OR REPLACE FUNCTION pgqueue_dependencies_added() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER
 SET enable_seqscan = off
 AS $$
@@ -106,7 +91,7 @@ CREATE OR REPLACE TRIGGER pgqueue_dependency_changed AFTER UPDATE OF status, lan
 CREATE OR REPLACE TRIGGER pgqueue_jobs_deleted AFTER DELETE ON django_pgqueue_job
     REFERENCING OLD TABLE AS deleted EXECUTE FUNCTION pgqueue_jobs_deleted();
 
--- As in lanes_2.sql.
+-- As in lane_trigger_3.sql.
 REVOKE EXECUTE ON FUNCTION pgqueue_dependencies_added(), pgqueue_dependency_changed(), pgqueue_jobs_deleted() FROM PUBLIC;
 
 DO $$ BEGIN

@@ -1,4 +1,5 @@
--- Replace the function of dependencies_1.sql with one that also says where to start reading. See db/dependencies/checks.py.
+-- Have a worker read the table of dependency checks, and say where to start. See db/dependencies/checks.py.
+-- *queue* selects the sleeping workers to notify.
 CREATE OR REPLACE FUNCTION pgqueue_request_dependency_checks(queue text) RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
     jobs int := 'django_pgqueue_job'::regclass::oid::int;

@@ -15,7 +15,7 @@ CREATE OR REPLACE TRIGGER pgqueue_priority_raised AFTER UPDATE OF priority ON dj
     WHEN (NEW.lane IS NOT NULL AND NEW.priority > OLD.priority AND NEW.status IN ('pending', 'running'))
     EXECUTE FUNCTION pgqueue_priority_raised();
 
--- As in lanes_2.sql.
+-- As in lane_trigger_3.sql.
 REVOKE EXECUTE ON FUNCTION pgqueue_priority_raised() FROM PUBLIC;
 
 DO $$ BEGIN

@@ -20,7 +20,7 @@ END $$;
 CREATE OR REPLACE TRIGGER pgqueue_schedule_written BEFORE INSERT OR UPDATE ON django_pgqueue_schedule FOR EACH ROW
     EXECUTE FUNCTION pgqueue_schedule_written();
 
--- As in lanes_2.sql.
+-- As in lane_trigger_3.sql.
 REVOKE EXECUTE ON FUNCTION pgqueue_schedule_written() FROM PUBLIC;
 
 DO $$ BEGIN

@@ -2,7 +2,6 @@
 -- own snapshot, so it also sees a dependent that was committed just before the caller locked these jobs.
 --
 -- Earlier releases call pgqueue_needed_jobs() instead.
--- Superseded: the current definition is in pruning_2.sql.
 CREATE OR REPLACE FUNCTION pgqueue_jobs_with_dependents(ids bigint[], ignored text[]) RETURNS bigint[] LANGUAGE plpgsql
 SET enable_seqscan = off
 AS $$

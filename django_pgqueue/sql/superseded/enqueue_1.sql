@@ -2,7 +2,6 @@
 --
 -- This does what db/enqueue.py does for if_exists="keep". Python doesn't call it, because a new session would first have
 -- to compile it.
--- Superseded: the current definition is in enqueue_2.sql.
 CREATE OR REPLACE FUNCTION pgqueue_enqueue(
     task_path text, args jsonb DEFAULT '[]', kwargs jsonb DEFAULT '{}', queue_name text DEFAULT 'default',
     priority int DEFAULT 0, run_after timestamptz DEFAULT NULL, job_key text DEFAULT NULL, max_attempts int DEFAULT 5,

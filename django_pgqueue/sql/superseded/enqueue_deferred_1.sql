@@ -1,0 +1,31 @@
+-- Replace the deferred calls of a free key with one job. *new_id* is an unused id.
+CREATE OR REPLACE FUNCTION pgqueue_enqueue_deferred(task text, key text, new_id bigint) RETURNS void
+LANGUAGE plpgsql AS $$
+DECLARE
+    last record;
+    job django_pgqueue_job;
+    jobs int := 'django_pgqueue_job'::regclass::oid::int;
+BEGIN
+    WITH taken AS (DELETE FROM django_pgqueue_deferredcall WHERE task_path = task AND job_key = key RETURNING *)
+    SELECT *, min(created_at) OVER () AS first_at INTO last FROM taken ORDER BY id DESC LIMIT 1;
+    IF NOT FOUND THEN
+        RETURN;
+    END IF;
+
+    job := jsonb_populate_record(job, last.columns);
+    -- The reserved id gives the job the call's place in an order, unless loaddata has set the sequence back since.
+    job.id := CASE WHEN last.job_id < new_id AND NOT EXISTS (SELECT FROM django_pgqueue_job WHERE id = last.job_id)
+                   THEN last.job_id ELSE new_id END;
+    job.created_at := last.first_at;
+    job.available_at := GREATEST(
+        clock_timestamp(), LEAST(job.available_at, last.first_at + make_interval(secs => last.max_delay))
+    );
+    job.snoozes := 0;
+    INSERT INTO django_pgqueue_job SELECT job.*;
+
+    -- As in db/notifications.py.
+    IF NOT (pg_try_advisory_xact_lock_shared(jobs, hashtext(job.queue_name) & 63)
+            AND pg_try_advisory_xact_lock_shared(jobs, 64)) THEN
+        PERFORM pg_notify('django_pgqueue', job.queue_name);
+    END IF;
+END $$;
