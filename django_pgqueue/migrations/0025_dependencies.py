@@ -112,6 +112,13 @@ class Migration(QueueMigration):
         RunPostgreSQL([*GRANTS_SQL], RunPostgreSQL.noop),
         WithShortLock(
             ["job"],
-            RunPostgreSQL([sql.read("superseded/dependency_requests_0"), sql.read("dependencies_1")], [UNDO_SQL]),
+            RunPostgreSQL(
+                [
+                    sql.read("superseded/dependency_requests_0"),
+                    sql.read("superseded/needed_jobs_1"),
+                    sql.read("dependencies_1"),
+                ],
+                [UNDO_SQL],
+            ),
         ),
     ]

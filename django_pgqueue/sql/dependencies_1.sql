@@ -63,24 +63,6 @@ BEGIN
     RETURN NULL;
 END $$;
 
--- Return those of *ids* on which a live job or a dead letter depends. As a volatile function, this has its own snapshot,
--- so it also sees a dependent that was committed just before the caller locked these jobs.
-CREATE OR REPLACE FUNCTION pgqueue_needed_jobs(ids bigint[]) RETURNS bigint[] LANGUAGE plpgsql
-SET enable_seqscan = off
-AS $$
-BEGIN
-    RETURN ARRAY(
-        SELECT needed.id
-          FROM unnest(ids) AS needed(id)
-         CROSS JOIN LATERAL (
-                SELECT FROM django_pgqueue_jobdependency
-                 WHERE depends_on_id = needed.id
-                   AND (SELECT status FROM django_pgqueue_job WHERE id = job_id) NOT IN ('done', 'cancelled')
-                 LIMIT 1
-             ) AS dependent
-    );
-END $$;
-
 CREATE OR REPLACE TRIGGER pgqueue_dependencies_added AFTER INSERT ON django_pgqueue_jobdependency
     REFERENCING NEW TABLE AS added EXECUTE FUNCTION pgqueue_dependencies_added();
 

@@ -1,7 +1,5 @@
 -- Return those of *ids* on which a job depends whose status is not in *ignored*. As a volatile function, this has its
 -- own snapshot, so it also sees a dependent that was committed just before the caller locked these jobs.
---
--- Earlier releases call pgqueue_needed_jobs() instead.
 CREATE OR REPLACE FUNCTION pgqueue_jobs_with_dependents(ids bigint[], ignored text[]) RETURNS bigint[] LANGUAGE plpgsql
 SET enable_seqscan = off
 AS $$
