@@ -20,6 +20,9 @@ FLAGS = [
     "--no-first-run",
 ]
 TIMEOUT_MILLISECONDS = 60_000  # a busy machine may need several seconds for a page
+NARROW_AND_WIDE = pytest.mark.parametrize(
+    "viewport", [{"width": 375, "height": 812}, {"width": 1440, "height": 900}], ids=["narrow", "wide"]
+)
 # Describing the elements that pass, and sending them to Python, would take longer than the checks.
 FIND_VIOLATIONS = """
 axe.run({runOnly: ["wcag2a", "wcag2aa", "wcag21a", "wcag21aa"], resultTypes: ["violations"]})
@@ -136,6 +139,12 @@ def violations(page):
 
     page.evaluate(Axe().axe_script)
     return page.evaluate(FIND_VIOLATIONS)
+
+
+def check_page(page):
+    """Assert that *page* is accessible and fits its window."""
+    assert violations(page) == []
+    assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
 
 
 def _then_wait_for_page(action):

@@ -13,7 +13,7 @@ from tests.support.jobs import TASK_PATH, make_job
 from tests.support.monitoring import make_worker
 from tests.support.schedules import make_schedule
 
-from .conftest import violations
+from .conftest import NARROW_AND_WIDE, check_page, violations
 
 pytestmark = [pytest.mark.browser, pytest.mark.django_db(transaction=True)]
 
@@ -141,6 +141,64 @@ def test_a_short_pause_of_a_task_shows_the_indefinite_one(visit):
     click(page, "Pause")
 
     assert page.get_by_text("do not resume").is_visible() and TaskPause.objects.get().until is None
+
+
+@NARROW_AND_WIDE
+@pytest.mark.parametrize(
+    ("form", "button", "list_url"),
+    [
+        (f"{OVERVIEW}pause/add/?queue_name=email", "Pause", OVERVIEW),
+        (f"{LIST}tasks/pause/?task={TASK_PATH}", "Pause", f"{LIST}tasks/"),
+        (f"{LIST}groups/override/?group=limit:a&max_running=0", "Apply", f"{LIST}groups/"),
+    ],
+    ids=["queue", "task", "group"],
+)
+def test_a_form_does_not_undo_a_colleagues_resume(visit, viewport, form, button, list_url):
+    page, colleague = visit(viewport=viewport), visit()
+    page.goto(form)
+    click(page, button)
+    page.goto(form)
+    colleague.goto(list_url)
+    click(colleague, "Resume")
+
+    page.get_by_label("Note").fill("wrong totals")
+    click(page, button)
+    assert "has ended" in page.get_by_role("alert").inner_text()
+    assert not (Pause.objects.exists() or TaskPause.objects.exists() or list_overrides())
+    check_page(page)
+    click(page, button)
+
+    [pause] = [*Pause.objects.all(), *TaskPause.objects.all(), *list_overrides()]
+    assert pause.note == "wrong totals"
+
+
+@NARROW_AND_WIDE
+@pytest.mark.parametrize("typed", ["limit:other", ""])
+def test_reset_ends_the_override_that_the_form_describes(visit, viewport, typed):
+    override_limit("limit:shown", max_running=1)
+    override_limit("limit:other", max_running=0)
+    page = visit(viewport=viewport)
+    page.goto(f"{LIST}groups/override/?group=limit:shown")
+
+    page.get_by_label("Group", exact=True).fill(typed)
+    check_page(page)
+    click(page, "Reset")
+
+    assert [override.group for override in list_overrides()] == ["limit:other"]
+
+
+@NARROW_AND_WIDE
+def test_pausing_a_group_warns_that_its_timed_limit_will_not_return(visit, viewport):
+    sync.enqueue("flood", 0)
+    override_limit("limit:flood", max_running=1, duration="8h")
+    page = visit(viewport=viewport)
+    page.goto(f"{LIST}groups/")
+
+    page.get_by_role("link", name="Pause…").click()
+    click(page, "Apply")
+
+    assert page.get_by_text("“1 running”, won't return when this one ends").is_visible()
+    check_page(page)
 
 
 def test_an_edit_of_a_job_leaves_newer_arguments(visit):
