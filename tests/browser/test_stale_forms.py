@@ -239,6 +239,20 @@ def test_the_page_of_a_worker_follows_its_drain(visit):
     assert Worker.objects.get().is_drained
 
 
+@NARROW_AND_WIDE
+def test_the_page_of_a_worker_follows_its_exit(visit, viewport):
+    worker, _other = make_worker("web-1"), make_worker("web-2")
+    page = visit(viewport=viewport)
+    page.goto(f"{OVERVIEW}worker/{worker.pk}/change/")
+
+    with page.expect_event("load"):
+        worker.delete()
+
+    assert page.url.endswith(f"{OVERVIEW}worker/")
+    assert page.locator(".messagelist li").all_inner_texts() == ["The worker has exited."]
+    check_page(page)
+
+
 def test_each_value_on_a_workers_card_has_a_label(visit):
     make_worker()
     page = visit(viewport=PHONE)
