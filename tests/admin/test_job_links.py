@@ -1,4 +1,4 @@
-"""The links from a job's page to its workers, and to the effect that holds it."""
+"""The links from a job's page to its workers, and to the effect that has stopped it."""
 
 import re
 
@@ -8,9 +8,12 @@ from django.db import connection
 from django.test.utils import CaptureQueriesContext
 from django.urls import path
 
+from django_pgqueue import once
 from django_pgqueue.admin import EffectAdmin, WorkerAdmin, register_all
-from django_pgqueue.models import Effect, Worker
+from django_pgqueue.models import Effect, Job, Worker
 from tests.support.admin_pages import OVERVIEW, facts_of, page_of, rows_of, text_of
+from tests.support.effects import Gateway, run_attempt, run_next_attempt
+from tests.support.forms import submit_form
 from tests.support.helpers import second_connection, sql
 from tests.support.jobs import make_attempt, make_job
 from tests.support.monitoring import make_worker
@@ -135,3 +138,50 @@ def test_a_job_that_is_held_for_an_effect_has_a_button_for_its_outcome(make_staf
     assert url == f"{OVERVIEW}effect/{effect.pk}/change/" and "Did the effect happen?" in text_of(client.get(url))
     assert outcome_links(text_of(client.get(page_of(make_job("held"))))) == []
     assert outcome_links(text_of(make_staff("view_job", "view_effect").get(page_of(job)))) == []
+
+
+@pytest.mark.django_db(transaction=True)
+class TestAJobThatHasFailedForAnEffect:
+    def fail_for(self, key, gateway):
+        job_id, _ = run_attempt(lambda: once(key, gateway.charge, unknown="fail"))
+        if Job.objects.get(pk=job_id).status == "pending":
+            run_next_attempt(job_id)
+        return Job.objects.get(pk=job_id, status="failed")
+
+    def links(self, client, job):
+        return outcome_links(text_of(client.get(page_of(job))))
+
+    @pytest.mark.parametrize("key", ["charge", "O'Brien", 'a\' happened "ü" \\ \t'])
+    def test_has_a_button_until_the_outcome_is_recorded(self, admin, key):
+        gateway = Gateway(TimeoutError("no answer"))
+        job = self.fail_for(key, gateway)
+
+        [url] = self.links(admin, job)
+        submit_form(admin.get(url), answer="happened", result="102")
+        assert self.links(admin, job) == []
+        job.requeue()
+
+        assert (run_next_attempt(job.pk).result, gateway.calls) == ("102", 1)
+
+    def test_has_a_button_if_another_job_began_the_effect(self, admin):
+        self.fail_for("charge", Gateway(TimeoutError()))
+        self.fail_for("charge again", Gateway(TimeoutError()))
+
+        job = self.fail_for("charge", Gateway())
+
+        assert self.links(admin, job) == [f"{OVERVIEW}effect/{Effect.objects.get(key='charge').pk}/change/"]
+
+    def test_has_a_button_if_the_result_is_missing(self, admin):
+        Effect.objects.create(key="charge", token="t", status="unstored")
+
+        job = self.fail_for("charge", Gateway())
+
+        assert self.links(admin, job) == [f"{OVERVIEW}effect/{Effect.objects.get().pk}/change/"]
+
+    def test_has_a_button_only_while_it_is_failed_with_that_error(self, admin):
+        job = self.fail_for("charge", Gateway(TimeoutError()))
+        errors = [None, "charge", *(f"The effect '{key}' happened." for key in ("\\x", "\\x00", "\\ud800", "a\nb"))]
+        others = [make_job("failed", last_error=error) for error in errors]
+        others.append(make_job("done", last_error=job.last_error))
+
+        assert [each for each in (job, *others) if self.links(admin, each)] == [job]

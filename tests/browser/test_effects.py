@@ -3,9 +3,10 @@
 import pytest
 
 from django_pgqueue import once
+from tests.support.admin_pages import LIST
 from tests.support.effects import Gateway, run_attempt, run_next_attempt
 
-from .conftest import violations
+from .conftest import NARROW_AND_WIDE, check_page, violations
 
 pytestmark = [pytest.mark.browser, pytest.mark.django_db(transaction=True)]
 PAGES = "/admin/django_pgqueue/effect/"
@@ -38,4 +39,25 @@ def test_recording_outcome_resumes_job(visit, screenshot, width, color_scheme):
     page.get_by_role("button", name="Save", exact=True).click()
 
     page.get_by_text("The outcome was recorded.").wait_for()
+    assert (run_next_attempt(job_id).result, gateway.calls) == ("102", 1)
+
+
+@NARROW_AND_WIDE
+def test_the_page_of_a_job_that_has_failed_for_an_effect_leads_to_its_outcome(visit, viewport):
+    gateway = Gateway(TimeoutError("The read operation timed out"))
+    job_id, _ = run_attempt(lambda: once("charge:order-102", gateway.charge, unknown="fail")["id"])
+    run_next_attempt(job_id)
+    page = visit(viewport=viewport)
+    page.goto(f"{LIST}{job_id}/change/")
+    check_page(page)
+
+    [button] = page.get_by_role("link", name="Record the outcome…").all()
+    button.click()
+    page.get_by_label("It happened").check()
+    page.get_by_label("Result").fill('{"id": 102}')
+    page.get_by_role("button", name="Save", exact=True).click()
+    assert page.get_by_text("runs again only if you requeue it").is_visible()
+    page.goto(f"{LIST}{job_id}/change/")
+    page.get_by_role("button", name="Requeue", exact=True).click()
+
     assert (run_next_attempt(job_id).result, gateway.calls) == ("102", 1)

@@ -1,9 +1,11 @@
 """
-Link a job's page to its workers, and to the effects that it waits for.
+Link a job's page to its workers, and to the effects that have stopped it.
 
 The admin classes of those models decide what a user may open, and a project may have unregistered them.
 """
 
+import re
+from ast import literal_eval
 from collections.abc import Iterable
 
 from django.contrib.admin import AdminSite
@@ -13,13 +15,17 @@ from django.utils.html import format_html
 
 from django_pgqueue.admin.locked_tables import unless_locked
 from django_pgqueue.admin.visible_jobs import permitted
+from django_pgqueue.core.errors import storable_text
 from django_pgqueue.core.names import is_foreground_owner, worker_name_from_owner
+from django_pgqueue.core.states import Status
 from django_pgqueue.models import Effect, Job, Worker
-from django_pgqueue.models.effects import awaited_effects
+from django_pgqueue.models.effects import IS_OPEN, awaited_effects
 
 from .display import breakable
 
 CHECKED_EFFECTS = 20  # of a job, for the user's permission
+# The errors of `once` have the ``repr()`` of the key.
+EFFECT_IN_ERROR = re.compile(r"""[Tt]he effect ('(?:[^'\\]|\\.)+'|"(?:[^"\\]|\\.)+") (?:has )?happened""")
 
 
 def workers_html(request: HttpRequest, site: AdminSite, owners: Iterable[str | None]) -> dict[str, str]:
@@ -58,8 +64,8 @@ def _worker_urls(request: HttpRequest, site: AdminSite, names: set[str]) -> dict
 
 
 def outcome_url(request: HttpRequest, site: AdminSite, job: Job) -> str | None:
-    """Return the URL of the effect that *job* waits for, or of a list of several, if the user can answer any."""
-    if not (site.is_registered(Effect) and (ids := awaited_effects(job))):
+    """Return the URL of the effect that has stopped *job*, or of a list of several, if the user can answer any."""
+    if not (site.is_registered(Effect) and (ids := awaited_effects(job) or _effect_in_error(job))):
         return None
     model_admin = site.get_model_admin(Effect)
     effects = permitted(
@@ -72,3 +78,14 @@ def outcome_url(request: HttpRequest, site: AdminSite, job: Job) -> str | None:
     return (
         reverse("admin:django_pgqueue_effect_change", args=[effects[0].pk], current_app=site.name) if effects else None
     )
+
+
+def _effect_in_error(job: Job) -> list[int]:
+    """An effect doesn't list the jobs for which `once` has raised `Fail`, so only their errors identify it."""
+    if job.status != Status.FAILED or not (match := EFFECT_IN_ERROR.search(job.last_error or "")):
+        return []
+    try:
+        key = storable_text(literal_eval(match[1]))
+    except SyntaxError:  # Any task can raise an error with these words.
+        return []
+    return list(Effect.of_all_tenants.using(job._state.db).filter(IS_OPEN, key=key).values_list("pk", flat=True))
