@@ -1,12 +1,13 @@
-"""Pause and resume a task in a browser."""
+"""The Tasks page in a browser: pausing and resuming a task, and what its numbers count."""
 
 import pytest
 
 from django_pgqueue.models import TaskPause
 from tests.support.app.tasks import refuse_order
+from tests.support.jobs import make_job
 from tests.support.monitoring import append
 
-from .conftest import violations
+from .conftest import NARROW_AND_WIDE, check_page, violations
 
 pytestmark = [pytest.mark.browser, pytest.mark.django_db(transaction=True)]
 
@@ -30,3 +31,16 @@ def test_an_operator_pauses_and_resumes_a_task_on_a_phone(visit):
 
     page.get_by_text("The task was resumed").wait_for()
     assert not TaskPause.objects.exists()
+
+
+@NARROW_AND_WIDE
+def test_the_page_says_that_it_leaves_out_what_operators_cancelled(visit, viewport):
+    append(task_path=refuse_order.module_path, done=1, cancelled=2)
+    make_job(task_path=refuse_order.module_path).cancel()
+    page = visit("view_job", viewport=viewport)
+
+    page.goto("/admin/django_pgqueue/job/tasks/")
+
+    assert page.get_by_text("2 cancelled").is_visible()
+    assert page.get_by_text("leaves out those that were cancelled by an operator").is_visible()
+    check_page(page)
