@@ -1,8 +1,10 @@
-"""Tasks that make a payment to the test's HTTP server, which can pause them at chosen points."""
+"""Tasks for the tests of effects. `pay` calls the test's HTTP server, which can pause it at chosen points."""
 
 from urllib.request import urlopen
 
 from django_pgqueue import once, task
+
+from .tasks import ACTS
 
 TIMEOUT_SECONDS = 60
 
@@ -21,3 +23,13 @@ def ask(url, what, key):
         ask(url, "begun", key)
     with urlopen(f"{url}/{what}/{key}", timeout=TIMEOUT_SECONDS) as answer:
         return int(answer.read())
+
+
+@task
+def act_for(name, period):
+    return ACTS[name](period)
+
+
+@task(order_key="ledger", on_failure="wait")
+def act_in_strict_order(name):
+    return ACTS[name]()
