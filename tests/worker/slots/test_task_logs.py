@@ -3,6 +3,8 @@
 import io
 import logging
 import logging.config
+import subprocess
+import sys
 import threading
 
 import pytest
@@ -168,3 +170,24 @@ def test_a_record_that_cannot_be_formatted_is_skipped(output, monkeypatch):
     monkeypatch.setattr(logging, "raiseExceptions", False)
 
     assert messages(captured(lambda: (logger.warning("%d", "text"), logger.warning("next")))) == ["next"]
+
+
+LOGS_AT_EXIT = """
+import asyncio, logging, sys
+from django_pgqueue.execution import logs
+
+class Leftover:
+    def __del__(self, log=logging.getLogger("leftover").error):
+        log("Still open.")
+
+with logs.CapturedLog(1).capturing():
+    asyncio.leftover = Leftover()
+sys.kept = asyncio, logging, logs  # Python clears the globals of modules that are still in use, the newest first.
+"""
+
+
+@pytest.mark.system
+def test_a_finalizer_can_log_while_the_interpreter_exits():
+    run = subprocess.run([sys.executable, "-c", LOGS_AT_EXIT], capture_output=True, text=True, timeout=120)
+
+    assert run.stderr == "Still open.\n"
