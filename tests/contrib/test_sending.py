@@ -234,6 +234,15 @@ def test_an_accepted_pickle_runs_and_its_arguments_are_described(app):
     assert (job_of(result).args, job_of(result).kwargs) == (["{1}"], {"text": "a"})
 
 
+def test_a_secret_in_a_pickled_frozendict_is_masked(app, admin):
+    app.conf.accept_content = ["json", "pickle"]
+    result = tasks.show.apply_async([frozendict(user="ada-lovelace", password="hunter2")], serializer="pickle")
+
+    page = admin.get(f"/admin/django_pgqueue/job/{job_of(result).pk}/change/").text
+
+    assert "ada-lovelace" in page and "hunter2" not in page
+
+
 def test_a_refused_pickle_is_a_dead_letter_and_a_failed_result():
     result = tasks.show.apply_async([{1}], serializer="pickle")
 
