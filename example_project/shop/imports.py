@@ -6,7 +6,7 @@ that waits for all of them.
 """
 
 from typing import Any
-from uuid import UUID
+from uuid import UUID, uuid4
 
 from django.contrib import messages
 from django.contrib.admin.views.decorators import staff_member_required
@@ -45,6 +45,7 @@ def start_import(submission_key: UUID, file_name: str, rows: list[dict[str, Any]
         submission_key=submission_key, defaults={"file_name": file_name, "row_count": len(rows)}
     )
     if created:
+        rows = [row | {"uuid": uuid4()} for row in rows]
         calls = [{"rows": rows[at : at + PART_ROWS]} for at in range(0, len(rows), PART_ROWS)]
         started.part_ids = import_part.enqueue_many(calls)
         started.summary_id = summarize_import.using(depends_on=started.part_ids).enqueue(started.pk).id

@@ -11,13 +11,16 @@ import re
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from decimal import Decimal
-from itertools import islice
+from itertools import islice, product
 from typing import NamedTuple
 
 DELIMITERS = ",;\t|"
 MAX_TITLE_ROWS = 20  # above the header
 QUANTITY_HEADINGS = {"quantity", "qty", "count", "units", "pieces"}
 CURRENCY = re.compile(r"^(€|EUR)\s*|\s*(€|EUR)$", re.IGNORECASE)
+ONLY_EUROS = "Only amounts in euros can be imported. Convert them, or correct the file."
+# Anything else in the heading of an amount may be another unit, as in "Total ($)" or "Total (1000 €)".
+LETTER_PUNCTUATION_OR_EURO = re.compile(r"[^\W\d]|[\s€()\[\]/.,:*-]")
 AMOUNT = re.compile(
     r"""
     (?P<whole> \d* | [1-9]\d{0,2} (?P<thousands>[.,'\u2019\s]) \d{3} (?:(?P=thousands)\d{3})* )
@@ -47,8 +50,8 @@ def read_rows(
     """
     Yield the line number and the values of each row below the header, or raise `Unreadable`.
 
-    *columns* maps each required column to its accepted headings, in lowercase letters only. Other columns are ignored.
-    *amounts* are the columns that contain euros.
+    *columns* maps each required column to its accepted headings, in lowercase letters only. *amounts* are the columns
+    that contain euros. Other columns are ignored, unless they name another currency.
     """
     titles, header, rows = _find_header(_decode(data), columns)
     positions = {}
@@ -65,6 +68,7 @@ def read_rows(
             )
     for column in amounts:
         _check_unquoted_commas(rows, header, positions[column])
+        _check_currency(rows, header, positions[column])
     for row in rows:
         if row.cells != header.cells:
             yield row.line, {column: row.cell(index) for column, index in positions.items()}
@@ -169,6 +173,17 @@ def _joined_amount(row: Row, position: int) -> str:
         return ""
     match = AMOUNT.fullmatch(CURRENCY.sub("", joined))
     return joined if match and len(match["fraction"] or "") <= 3 else ""
+
+
+def _check_currency(rows: list[Row], header: Row, position: int) -> None:
+    """Refuse the amounts at *position* if their heading, or a column “Currency”, has another unit than euros."""
+    heading = header.cell(position)
+    if unit := LETTER_PUNCTUATION_OR_EURO.sub("", heading):
+        raise Unreadable(f"Line {header.line}: the heading “{heading:.40}” has the unit “{unit:.40}”. {ONLY_EUROS}")
+    currencies = [index for index, cell in enumerate(header.cells) if _letters(cell) == "currency"]
+    for row, index in product(rows, currencies):
+        if row.cells != header.cells and row.cell(index).lower() not in ("", "€", "eur", "euro", "euros"):
+            raise Unreadable(f"Line {row.line} has the currency “{row.cell(index):.40}”. {ONLY_EUROS}")
 
 
 def _letters(heading: str) -> str:

@@ -1,5 +1,7 @@
 """The example shop reads CSV files as spreadsheets save them, or names the problem."""
 
+import re
+
 import pytest
 from shop.spreadsheets import Unreadable, parse_euros, read_rows
 
@@ -116,6 +118,27 @@ def test_a_whole_amount_may_be_followed_by_a_column_of_numbers(lines):
 def test_a_column_of_numbers_does_not_hide_a_split_amount(lines):
     with pytest.raises(Unreadable, match="could be one amount or two values"):
         read_totals(*lines)
+
+
+@pytest.mark.parametrize(
+    ("heading", "unit"), [("Total ($)", "$"), ("£ Total", "£"), ("Total [¥]", "¥"), ("Total (1000 €)", "1000")]
+)
+def test_an_amount_whose_heading_has_another_unit_is_refused(heading, unit):
+    with pytest.raises(Unreadable, match=re.escape(f"Line 1: the heading “{heading}” has the unit “{unit}”. Only")):
+        read_total(f"name,{heading}", "Ada,24.90")
+
+
+@pytest.mark.parametrize("heading", ["Total (€)", "Total [€]:", "TOTAL / €", "_total*"])
+def test_the_heading_of_an_amount_may_name_euros(heading):
+    assert read_total(f"name,{heading}", "Ada,24.90") == "24.90"
+
+
+def test_a_column_of_currencies_may_name_only_euros():
+    lines = ["total,Currency", "1.00,EUR", "2.00,€", "total,Currency", "3.00"]
+
+    assert read_totals(*lines) == ["1.00", "2.00", "3.00"]
+    with pytest.raises(Unreadable, match="Line 6 has the currency “USD”"):
+        read_totals(*lines, "4.00,USD")
 
 
 ORDER_COLUMNS = {name: {name} for name in ("name", "email", "item", "total")}
