@@ -33,15 +33,14 @@ def python_with(name: str, packages: Sequence[str]) -> str:
     return os.fspath(_folder(name, [version, *packages], install) / "bin/python")
 
 
-def node_with(name: str, packages: Sequence[str]) -> tuple[str, Path]:
-    """Return the Node binary and the ``node_modules`` directory. *packages* must include the npm package ``node``."""
+def node_modules(name: str, packages: Sequence[str]) -> Path:
+    """Return the ``node_modules`` directory of the environment *name*, with *packages* installed."""
 
     def install(folder: Path) -> None:
         folder.mkdir()
         _run("npm", "install", "--silent", "--no-fund", "--no-audit", "--prefix", folder, *packages)
 
-    modules = _folder(name, packages, install) / "node_modules"
-    return os.fspath(modules / ".bin/node"), modules
+    return _folder(name, packages, install) / "node_modules"
 
 
 def package_at(revision: str) -> tuple[str, Path]:
