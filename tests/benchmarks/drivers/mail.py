@@ -1,18 +1,12 @@
-"""The driver of the benchmark `mail`, for all its systems. It is also the app of django-celery-email's worker."""
+"""The driver of the benchmark `mail`, for all its systems."""
 
 import json
-import os
 import sys
 import time
 
 import django
 from django.core.mail import send_mass_mail
 from django.core.management import call_command
-
-if os.environ["BENCH_SYSTEM"] == "django-celery-email":
-    from celery import Celery
-
-    app = Celery(broker=os.environ["BENCH_BROKER"], include=["djcelery_email.tasks"])
 
 
 def install() -> None:

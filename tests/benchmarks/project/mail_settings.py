@@ -8,7 +8,6 @@ SYSTEMS = {
     "django_pgqueue": (["django_pgqueue", "django_pgqueue.contrib.mail"], "django_pgqueue.contrib.mail.EmailBackend"),
     "django-post_office": (["post_office"], "post_office.EmailBackend"),
     "django-mailer": (["mailer"], "mailer.backend.DbBackend"),
-    "django-celery-email": (["djcelery_email"], "djcelery_email.backends.CeleryEmailBackend"),
 }
 INSTALLED_APPS, EMAIL_BACKEND = SYSTEMS[os.environ["BENCH_SYSTEM"]]
 EMAIL_HOST, EMAIL_PORT, EMAIL_USE_TLS = "127.0.0.1", int(os.environ["BENCH_SMTP_PORT"]), True
