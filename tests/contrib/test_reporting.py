@@ -6,9 +6,13 @@ import pytest
 from celery.app import trace
 
 from django_pgqueue.contrib.celery import reporting
+from django_pgqueue.core.outcomes import Held
 from django_pgqueue.exceptions import TaskTimeout
+from django_pgqueue.execution import attempt
 from django_pgqueue.models import Job
 from django_pgqueue.testing import run_jobs
+from django_pgqueue.worker.child import task_signals
+from tests.support.helpers import claim_one
 
 from .helpers import job_of
 from .project import tasks
@@ -42,6 +46,16 @@ def test_djangos_records_about_other_tasks_stay_errors(args):
     record = logging.makeLogRecord({"levelno": logging.ERROR, "args": args})
 
     assert reporting._lower_framework_record(record) and record.levelno == logging.ERROR
+
+
+def test_a_celery_job_that_an_effect_holds_stays_an_error(caplog):
+    """Celery's tracer logs nothing for it, so this record is what reaches ADMINS."""
+    tasks.total.delay([1])
+    attempted = attempt.run(claim_one(), 0)
+
+    task_signals._send(attempted, Held(attempted.job.claim, "unknown", "charge"))
+
+    assert errors(caplog) == ["django.tasks"]
 
 
 @pytest.mark.parametrize("has_handler", [True, False])
