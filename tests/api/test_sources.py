@@ -4,6 +4,7 @@ import pytest
 from django.db import transaction
 
 from django_pgqueue import sources
+from django_pgqueue.core.outcomes import ErrorRecord
 from django_pgqueue.testing import run_jobs
 from tests.support.app.tasks import ACTS, act_with_context
 from tests.support.helpers import row, run_sql
@@ -27,3 +28,10 @@ def test_a_start_survives_the_rollback_of_an_open_transaction(monkeypatch, way):
     job = act_with_context.using(max_attempts=3).enqueue("start")
 
     assert [result.return_value for result in run_jobs()] == [1]
+
+
+def test_an_error_in_a_moved_function_keeps_its_released_fingerprint():
+    with pytest.raises(TypeError) as raised:
+        sources.outlast_outage(len)
+
+    assert ErrorRecord.of(raised.value).fingerprint == "9449509483e57a4c"
