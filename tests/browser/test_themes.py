@@ -26,7 +26,7 @@ from tests.support.packages import programs_with
 from tests.support.projects import Project, server_environment
 from tests.support.schedules import SchedulingWorker
 
-PACKAGES = ("django-unfold", "django-jazzmin==4.*", "django-grappelli==5.*", "djangocms-admin-style", "django-daisy")
+PACKAGES = ("django-unfold", "django-jazzmin", "django-grappelli", "djangocms-admin-style", "django-daisy")
 APP = "/admin/django_pgqueue/"
 WIDTH, PHONE_WIDTH = 1440, 390
 PHONE_PAGES = ("jobs", "failed-jobs", "confirm", "workers", "pauses")
