@@ -23,7 +23,6 @@ def make_job_for(action, **columns):
 
 
 @pytest.mark.system
-@pytest.mark.versions
 @pytest.mark.parametrize(("select_across", "count"), [("0", 2), ("1", 3)], ids=["selected", "all matching"])
 @pytest.mark.parametrize("action", JobAdmin.actions)
 def test_the_page_passes_on_the_selection_and_the_filters(admin, monkeypatch, action, select_across, count):

@@ -65,7 +65,6 @@ def answer():
 
 
 @pytest.mark.system
-@pytest.mark.versions
 @pytest.mark.parametrize("sender", ["apply_async", "beat"])
 @pytest.mark.parametrize(("option", "chosen", "winner"), precedence.cases(LEVELS))
 def test_the_most_specific_level_applies(app, request, sender, option, chosen, winner):

@@ -14,7 +14,7 @@ from tests.support.app.models import Mark
 from tests.support.app.tight_loops import STEPS, repeat
 from tests.support.helpers import wait_until
 
-pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.versions]
+pytestmark = pytest.mark.django_db(transaction=True)
 
 INTERRUPTIONS = int(os.environ.get("INTERRUPTIONS", 50))
 

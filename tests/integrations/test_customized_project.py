@@ -12,7 +12,7 @@ import pytest
 
 from tests.support.projects import Project, new_database
 
-pytestmark = [pytest.mark.system, pytest.mark.versions, pytest.mark.django_db]
+pytestmark = [pytest.mark.system, pytest.mark.django_db]
 
 
 def test_every_action_and_subcommand_works(tmp_path):
