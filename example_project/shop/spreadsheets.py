@@ -20,7 +20,7 @@ QUANTITY_HEADINGS = {"quantity", "qty", "count", "units", "pieces"}
 CURRENCY = re.compile(r"^(€|EUR)\s*|\s*(€|EUR)$", re.IGNORECASE)
 ONLY_EUROS = "Only amounts in euros can be imported. Convert them, or correct the file."
 # Anything else in the heading of an amount may be another unit, as in "Total ($)" or "Total (1000 €)".
-LETTER_PUNCTUATION_OR_EURO = re.compile(r"[^\W\d]|[\s€()\[\]/.,:*-]")
+LETTER_PUNCTUATION_OR_EURO = re.compile(r"[^\W\d]|[\s€()\[\]/.,:*\u2013\u2014-]")
 AMOUNT = re.compile(
     r"""
     (?P<whole> \d* | [1-9]\d{0,2} (?P<thousands>[.,'\u2019\s]) \d{3} (?:(?P=thousands)\d{3})* )

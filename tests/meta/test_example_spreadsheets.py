@@ -128,7 +128,7 @@ def test_an_amount_whose_heading_has_another_unit_is_refused(heading, unit):
         read_total(f"name,{heading}", "Ada,24.90")
 
 
-@pytest.mark.parametrize("heading", ["Total (€)", "Total [€]:", "TOTAL / €", "_total*"])
+@pytest.mark.parametrize("heading", ["Total (€)", "Total [€]:", "TOTAL / €", "Total \u2013 €", "_total*"])
 def test_the_heading_of_an_amount_may_name_euros(heading):
     assert read_total(f"name,{heading}", "Ada,24.90") == "24.90"
 
