@@ -8,7 +8,8 @@ from django.db import models
 from django.db.models.expressions import RawSQL
 from django.utils import timezone
 
-from .core.conf import MAX_DATETIME, MIN_DATETIME, uses_time_zones
+from .core.bounds import MAX_DATETIME, MIN_DATETIME
+from .core.conf import uses_time_zones
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _DATETIME_RANGE = MIN_DATETIME.timestamp(), MAX_DATETIME.timestamp()

@@ -4,7 +4,7 @@ Logic that needs no database: options, parsing, serialization, and the decisions
 Read `outcomes` first, which says how an attempt can end. Then read `conf` for the backend's options, `task_options` for
 a task's, and `keys` and `limits` for concurrency groups.
 
-- Options: `conf`, `task_options`, `parsing`, `broker_url`, `backends`, `other_backends`, `queues`.
+- Options: `conf`, `task_options`, `parsing`, `bounds`, `broker_url`, `backends`, `other_backends`, `queues`.
 - Arguments: `serialization`, `typed_values`, `annotations`, `decorators`, `edits`, `masking`, `secret_copies`.
 - Attempts: `outcomes`, `states`, `backoff`, `context`, `stop_requests`, `job_result`, `history`, `counters`.
 - Errors: `errors`, `hints`, `locations`.

@@ -11,7 +11,7 @@ from uuid import uuid4
 
 from asgiref.sync import sync_to_async
 
-from django_pgqueue.core.conf import MAX_BROKER_NAME_BYTES, MAX_JOB_KEY_LENGTH, is_broker_name, is_job_key
+from django_pgqueue.core.bounds import MAX_BROKER_NAME_BYTES, MAX_JOB_KEY_LENGTH, is_broker_name, is_job_key
 from django_pgqueue.core.keys import ON_FAILURE, OnFailure
 from django_pgqueue.core.text import short_repr
 from django_pgqueue.execution import tracing

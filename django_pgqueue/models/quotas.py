@@ -3,7 +3,7 @@
 from django.db import models
 from django.utils.translation import gettext_lazy as _
 
-from django_pgqueue.core.conf import MAX_JOB_KEY_LENGTH
+from django_pgqueue.core.bounds import MAX_JOB_KEY_LENGTH
 
 from .databases import QueueQuerySet
 

@@ -8,7 +8,7 @@ import psycopg
 import pytest
 from django.utils import timezone
 
-from django_pgqueue.core import conf, serialization
+from django_pgqueue.core import bounds, serialization
 from django_pgqueue.db.base import CHANNEL
 from django_pgqueue.models import Effect, Job
 from django_pgqueue.testing import run_jobs
@@ -76,14 +76,14 @@ def test_a_start_in_the_past_is_now_and_the_deepest_arguments_run():
 @pytest.mark.parametrize(
     ("name", "values"),
     {
-        "task_path": [None, "", "mirror", "a." + "x" * (conf.MAX_TASK_PATH_LENGTH - 1)],
+        "task_path": [None, "", "mirror", "a." + "x" * (bounds.MAX_TASK_PATH_LENGTH - 1)],
         "args": [None, {}, "null", ["x" * serialization.MAX_JSON_BYTES], [nested(serialization.MAX_DEPTH + 1)]],
         "kwargs": [None, [], {"a": nested(serialization.MAX_DEPTH + 1)}],
-        "queue_name": [None, "", "*", "x" * (conf.MAX_QUEUE_NAME_LENGTH + 1)],
+        "queue_name": [None, "", "*", "x" * (bounds.MAX_QUEUE_NAME_LENGTH + 1)],
         "priority": [None, 101, -101],
         "run_after": ["infinity"],
-        "job_key": ["", "x" * (conf.MAX_JOB_KEY_LENGTH + 1)],
-        "max_attempts": [None, 0, conf.MAX_ATTEMPTS_LIMIT + 1],
+        "job_key": ["", "x" * (bounds.MAX_JOB_KEY_LENGTH + 1)],
+        "max_attempts": [None, 0, bounds.MAX_ATTEMPTS_LIMIT + 1],
         "backend": [None, ""],
     }.items(),
     ids=lambda value: value if isinstance(value, str) else "",

@@ -4,7 +4,7 @@ import pytest
 from django.db import ProgrammingError
 from django.db.backends.signals import connection_created
 
-from django_pgqueue.db.client import reconnect
+from django_pgqueue.db.client import explanations, reconnect
 from tests.support.helpers import receiving, run_sql
 
 pytestmark = pytest.mark.django_db
@@ -23,12 +23,12 @@ def test_a_missing_table_mentions_schemas_only_if_the_project_has_a_receiver(mis
 
     monkeypatch.setattr(connection_created, "receivers", [])
     with receiving(connection_created, receiver):
-        with_projects = reconnect.describe(missing_table)
+        with_projects = explanations.describe(missing_table)
         receiver.__module__ = "django.contrib.postgres.signals"
-        with_djangos = reconnect.describe(missing_table)
+        with_djangos = explanations.describe(missing_table)
 
     assert with_djangos.endswith("""(relation "missing" does not exist). Run 'manage.py migrate'.""")
-    assert with_projects == with_djangos + reconnect.SCHEMA_HINT
+    assert with_projects == with_djangos + explanations.SCHEMA_HINT
 
 
 def test_a_worker_that_keeps_waiting_for_tables_repeats_the_remedy(missing_table, monkeypatch, caplog):
