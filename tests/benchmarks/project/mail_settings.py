@@ -20,3 +20,4 @@ DATABASES = {
 TEMPLATES = [{"BACKEND": "django.template.backends.django.DjangoTemplates"}]
 if "django_pgqueue" in INSTALLED_APPS:
     TASKS = {"default": {"BACKEND": "django_pgqueue.PgQueueBackend"}}
+MAILER_USE_FILE_LOCK = False  # A run can end django-mailer's sender before it has removed that file.
