@@ -1,4 +1,4 @@
-"""On Django 6, the backport has signals of its own, which the backend doesn't send."""
+"""The backport django-tasks has signals of its own, which the backend doesn't send."""
 
 import sys
 from functools import partial
