@@ -18,9 +18,9 @@ TRACEBACK = """\
 Traceback (most recent call last):
   File "/srv/shop/shop/tasks.py", line 12, in send_receipt
     message.send()
-  File "/srv/.venv/lib/python3.13/site-packages/django/core/mail/message.py", line 300, in send
+  File "/srv/.venv/lib/python3.15/site-packages/django/core/mail/message.py", line 300, in send
     return self.get_connection(fail_silently).send_messages([self])
-  File "/usr/lib/python3.13/socket.py", line 839, in create_connection
+  File "/usr/lib/python3.15/socket.py", line 839, in create_connection
     sock.connect(sa)
 ConnectionRefusedError: [Errno 111] Connection refused
 """
