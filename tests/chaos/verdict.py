@@ -1,6 +1,7 @@
 """Compare the producers' ledger with the job rows and recorded effects."""
 
 from collections import Counter, defaultdict
+from collections.abc import Collection
 from typing import Any
 
 from .kinds import KINDS, Kind, child_of
@@ -18,6 +19,12 @@ SELECT job.args->>0, dependency.id
  WHERE job.started_at < COALESCE(dependency.finished_at, 'infinity')
 """
 DEPENDENTS_SQL = "SELECT count(DISTINCT job_id) FROM django_pgqueue_jobdependency"
+# If a trigger rejects a job's outcome and then accepts its failure, the job is a dead letter that says so.
+REFUSED_SQL = """
+SELECT args->>0 FROM django_pgqueue_job
+ WHERE id = ANY(%s::bigint[]) AND status = 'failed'
+   AND starts_with(last_error, 'UnstorableResult: The database refused')
+"""
 FINISHED = ("done", "failed", "cancelled")
 MUST_BE_ZERO = (
     "lost",
@@ -33,9 +40,14 @@ SHOWN = 10  # Examples shown for each kind of violation.
 
 
 class Verdict:
-    """`numbers` holds the totals, and `violations` the details for those that must be zero."""
+    """
+    `numbers` holds the totals, and `violations` the details for those that must be zero.
 
-    def __init__(self, server: Server, ledger: Ledger) -> None:
+    *rejected_ids* are the jobs whose rows a fault has made a trigger reject.
+    """
+
+    def __init__(self, server: Server, ledger: Ledger, rejected_ids: Collection[int] = ()) -> None:
+        self._refused = {token for (token,) in server.fetch(REFUSED_SQL, [list(rejected_ids)])}
         self.violations: dict[str, list[str]] = defaultdict(list)
         self._jobs: dict[str, list[tuple[int, str, int]]] = defaultdict(list)
         for job_id, token, status, attempts in server.fetch(JOBS_SQL):
@@ -71,6 +83,7 @@ class Verdict:
             "dependents": server.fetch(DEPENDENTS_SQL)[0][0],
             "effects": self._effects.total(),
             "doubled": len(doubled),
+            "refused_outcomes": len(self._refused),
             **{name: len(self.violations[name]) for name in MUST_BE_ZERO},
         }
 
@@ -99,6 +112,8 @@ class Verdict:
             self._add_violation("lost", token, f"{name}, was committed and has {len(statuses)} rows")
         elif statuses[0] not in FINISHED:
             self._add_violation("stuck", token, f"{name}, has not finished")
+        elif token in self._refused:
+            pass
         elif statuses[0] != kind.final_status:
             self._add_violation("lost", token, f"{name}, should be {kind.final_status}")
         elif kind.has_effect and not effects:
