@@ -23,7 +23,7 @@ from .quotas import Quota
 from .schedules import schedule
 from .tasks import Context, JobResult, Progress, Task, task
 
-__version__ = "0.22.0"
+__version__ = "0.23.0.dev0"
 
 __all__ = [
     "Cancel",
