@@ -45,10 +45,14 @@ def with_priority(task: Any, priority: int) -> Any:
 
 
 def tags(number: int) -> dict[str, Any]:
-    """Return the metadata by which operators select the mail of the calling job, or this call's *number* messages."""
+    """Return the metadata by which operators select the mail of the caller, or this call's *number* messages."""
     found: dict[str, Any] = {}
     if origin := sources.current_origin():
         found["sent_by"] = origin.job_id
+    elif sender := senders.current():
+        found["sent_in"] = sender.tag
+    if name := senders.current_name():
+        found["sent_from"] = name
     if number > 1:
         found["mailing"] = secrets.token_hex(6)
     return found
