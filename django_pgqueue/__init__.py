@@ -1,6 +1,7 @@
 """Background tasks for Django that live in the same PostgreSQL, and the same transaction, as their data."""
 
 from .backend import PgQueueBackend
+from .core.dead_letter_handlers import DeadLetter
 from .effects import aonce, once
 from .exceptions import (
     Cancel,
@@ -28,6 +29,7 @@ __version__ = "0.23.0.dev0"
 __all__ = [
     "Cancel",
     "Context",
+    "DeadLetter",
     "Fail",
     "JobBusy",
     "JobKeyHeld",

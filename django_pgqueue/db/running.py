@@ -13,7 +13,7 @@ from .fence import FENCE, FENCE_OF_ONE, fences
 
 # The columns that a task may change, and their types.
 COLUMNS = {
-    **dict.fromkeys(["args", "kwargs", "arg_types", "metadata"], "jsonb"),
+    **dict.fromkeys(["args", "kwargs", "arg_types", "metadata", "on_dead_letter"], "jsonb"),
     **dict.fromkeys(["priority", "max_attempts", "max_refunds"], "int"),
     "queue_name": "text",
     "timeout": "float8",

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 from django_pgqueue.compat import Task, TaskResult
 from django_pgqueue.core.backoff import Backoff
 from django_pgqueue.core.context import Context, JobChanges
+from django_pgqueue.core.dead_letter_handlers import DeadLetter
 from django_pgqueue.core.job_result import JobResult, Progress
 from django_pgqueue.core.outcomes import ClaimedJob, Failed, Outcome, Retried, Succeeded
 from django_pgqueue.core.task_options import options_of
@@ -195,6 +196,10 @@ class RunningAttempt:
     @property
     def max_attempts(self) -> int:
         return self.job.max_attempts
+
+    @property
+    def dead_letter(self) -> DeadLetter | None:
+        return DeadLetter.from_json(self.job.dead_letter)
 
     def report_progress(self, progress: Progress) -> None:
         object.__setattr__(self.result, "progress", progress)

@@ -16,10 +16,12 @@ class StoredCall(NamedTuple):
     pgqueue_metadata: str | None
     pgqueue_initial_metadata: str | None
     pgqueue_history: str | None
+    pgqueue_dead_letter: str | None
 
 
 CALLS_SQL = """
-SELECT task_path, args::text, kwargs::text, arg_types::text, metadata::text, initial_metadata::text, history::text
+SELECT task_path, args::text, kwargs::text, arg_types::text, metadata::text, initial_metadata::text, history::text,
+       dead_letter::text
   FROM django_pgqueue_job
  WHERE id = ANY(%(ids)s::bigint[])
 """

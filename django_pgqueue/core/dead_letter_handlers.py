@@ -1,0 +1,87 @@
+"""
+A *handler* is the task that ``on_dead_letter`` names. It gets the arguments of each job that becomes a dead letter.
+
+A job stores its handler in the column *on_dead_letter*, from which a trigger enqueues it in the transaction that fails
+the job (``sql/dead_letter_handlers_1.sql``). An attempt corrects that column if the deployed code names another
+handler or none. That also covers jobs that were enqueued without one. The handler's job has the cause in *dead_letter*.
+"""
+
+import json
+import sys
+from contextlib import suppress
+from inspect import Parameter
+from typing import Any, NamedTuple
+
+from .masking import ALL, sensitive_variables_of
+from .serialization import layer_signatures
+from .task_options import TaskWithOptions, options_of
+
+# Each could drop or reorder a handler's jobs, or make them loop.
+REFUSED_OPTIONS = ("on_dead_letter", "job_key", "order_key", "expires")
+
+
+class DeadLetter(NamedTuple):
+    """
+    The failure that a handler reacts to: the job, its *metadata* as last saved, and its last error.
+
+    It stays the same if the job is requeued or discarded. The *message* isn't masked.
+    """
+
+    job_id: int
+    task_path: str
+    metadata: dict[str, Any]
+    error_class: str = ""
+    message: str = ""
+
+    @classmethod
+    def from_json(cls, text: str | None) -> DeadLetter | None:
+        """Read a job's column, which can be edited."""
+        with suppress(TypeError, ValueError, RecursionError):
+            return cls(**json.loads(text or "null"))
+        return None
+
+
+def stored_handler(task: object, default_max_attempts: int) -> dict[str, Any] | None:
+    """Return the column *on_dead_letter* for the jobs of *task*."""
+    if (handler := options_of(task).on_dead_letter) is None:
+        return None
+    return {
+        "task_path": handler.module_path,
+        "queue_name": handler.queue_name,
+        "priority": handler.priority,
+        "max_attempts": options_of(handler).max_attempts or default_max_attempts,
+    }
+
+
+def validate(task: TaskWithOptions) -> None:
+    """Raise ``ValueError`` unless the handler of *task* can take every call of it, and hides the same secrets."""
+    if (handler := task.on_dead_letter) is None:
+        return
+    if not isinstance(handler, TaskWithOptions) or handler.module_path == task.module_path:
+        raise ValueError(f"on_dead_letter must be another task, not {handler!r:.80}.")
+    name = f"its handler {handler.name}()"
+    defined: object = getattr(sys.modules.get(handler.func.__module__), handler.name, None)
+    if defined is not handler:
+        raise ValueError(f"{name} must be the task that its module defines. Give it options there, not with using().")
+    if handler.backend != task.backend:
+        raise ValueError(f"{name} must have the same backend.")
+    if refused := [option for option in REFUSED_OPTIONS if getattr(handler, option) is not None]:
+        raise ValueError(f"{name} cannot have {refused[0]}. Let it enqueue a task that does.")
+    own, its = _parameters(task), _parameters(handler)
+    if own != its:  # Masking and erasure need the arguments' names.
+        raise ValueError(f"{name} must have the same parameters and defaults: ({', '.join(map(str, own))}).")
+    if shown := sensitive_variables_of(task.func) - sensitive_variables_of(handler.func):
+        names = "" if ALL in shown else ", ".join(map(repr, sorted(shown)))
+        raise ValueError(f"{name} needs @sensitive_variables({names}), or the admin could show secrets.")
+
+
+def _parameters(task: TaskWithOptions) -> list[Parameter]:
+    """Return the parameters by which a call is masked: those of the outermost function that names any."""
+    parameters: list[Parameter] = []
+    for signature in layer_signatures(task.func):
+        parameters = [each.replace(annotation=Parameter.empty) for each in signature.parameters.values()]
+        if task.takes_context and parameters and parameters[0].kind < Parameter.VAR_POSITIONAL:
+            del parameters[0]
+        if parameters and parameters[0].kind < Parameter.VAR_POSITIONAL:
+            break
+    return parameters
