@@ -22,11 +22,15 @@ _HAS_FEW_DEPENDENTS = f"""NOT EXISTS (
            {_DEPENDENTS} OFFSET {MAX_RELATED_ROWS}
        )"""
 
-# Any job that isn't done may still run or be requeued, and then needs its dependencies.
-_NOT_NEEDED = "TABLE locked EXCEPT SELECT unnest(pgqueue_jobs_with_dependents(ARRAY(TABLE locked), '{done}'))"
+
+def _not_needed(ids: str) -> str:
+    """Any job that isn't done may still run or be requeued, and then needs its dependencies."""
+    return f"TABLE {ids} EXCEPT SELECT unnest(pgqueue_jobs_with_dependents(ARRAY(TABLE {ids}), '{{done}}'))"
+
 
 # Only the primary key orders all done jobs, so pruning scans that from the lowest id. The batch ends before the job
-# at which the *related* rows run out. Each row is rechecked under its lock.
+# at which the *related* rows run out. Each row is rechecked under its lock. A lock is a write, so the jobs that are
+# still needed are left out before: they may stay for years, and every pass would lock them again.
 PRUNE_SQL = f"""
 WITH scanned AS MATERIALIZED (
     SELECT id, created_at, {_IS_OLD} AND id <> ALL(%(kept)s::bigint[]) AS is_old
@@ -48,15 +52,17 @@ WITH scanned AS MATERIALIZED (
          ) AS related
     OFFSET %(related)s
      LIMIT 1
+), batch AS MATERIALIZED (
+    SELECT id FROM scanned WHERE is_old AND id < ALL(TABLE excess)
 ), locked AS MATERIALIZED (
     SELECT id
       FROM django_pgqueue_job
-     WHERE id = ANY(ARRAY(SELECT id FROM scanned WHERE is_old AND id < ALL(TABLE excess)))
+     WHERE id = ANY(ARRAY({_not_needed("batch")}))
        AND {_IS_OLD}
      ORDER BY id
        FOR UPDATE SKIP LOCKED
 ), old AS MATERIALIZED (
-    {_NOT_NEEDED}
+    {_not_needed("locked")}
 ), deleted_attempts AS (
     DELETE FROM django_pgqueue_jobattempt WHERE job_id = ANY(ARRAY(SELECT id FROM old))
 ), deleted AS (
@@ -80,7 +86,7 @@ WITH locked AS MATERIALIZED (
      WHERE id = %(id)s AND {_IS_OLD} AND {_HAS_FEW_DEPENDENTS}
        FOR UPDATE SKIP LOCKED
 ), old AS MATERIALIZED (
-    {_NOT_NEEDED}
+    {_not_needed("locked")}
 ), deleted_attempts AS (
     DELETE FROM django_pgqueue_jobattempt
      WHERE id = ANY(ARRAY(SELECT id FROM django_pgqueue_jobattempt WHERE job_id = (TABLE old) LIMIT %(related)s))

@@ -1,16 +1,14 @@
 """Which jobs wait for which. See `db.dependencies.checks`."""
 
-from django.db import connections, models
+from django.db import models
 from django.utils.translation import gettext_lazy as _
 
-from django_pgqueue.core.job_result import DependencyCounts
 from django_pgqueue.core.states import Status
-from django_pgqueue.db.dependencies import reports
 from django_pgqueue.functions import ClockTimestamp, RandomUUID
 
 from .databases import QueueQuerySet, database_of
 from .jobs import Job
-from .querysets import JobQuerySet
+from .querysets import JobQuerySet, all_dependencies
 
 
 class JobDependency(models.Model):
@@ -65,8 +63,7 @@ class DependencyCheck(models.Model):
 
 def dependencies_of(job: Job) -> JobQuerySet[Job]:
     """Return the jobs on which *job* depends, except deleted ones."""
-    ids = JobDependency.objects.using(database_of(job)).filter(job=job.pk).values("depends_on")
-    return Job.objects.using(database_of(job)).filter(pk__in=ids)
+    return all_dependencies(Job.objects.using(database_of(job)), job.pk)
 
 
 def failed_dependencies_of(job: Job) -> JobQuerySet[Job]:
@@ -78,13 +75,6 @@ def dependents_of(job: Job) -> JobQuerySet[Job]:
     """Return the jobs that depend on *job*."""
     ids = JobDependency.objects.using(database_of(job)).filter(depends_on=job.pk).values("job")
     return Job.objects.using(database_of(job)).filter(pk__in=ids)
-
-
-def dependency_counts(job: Job) -> DependencyCounts:
-    """Return how many dependencies *job* has, and how many of them are done and have failed."""
-    if job.on_dependency_failure is None:
-        return DependencyCounts(0, 0, 0)
-    return reports.counts(connections[database_of(job)], job.pk)
 
 
 def waits_for_dependencies(job: Job) -> bool:

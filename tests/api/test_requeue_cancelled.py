@@ -119,13 +119,13 @@ def test_a_command_that_names_a_cancelled_job_requeues_it(pgqueue, failed, cance
 
 
 @pytest.mark.parametrize("in_admin", [False, True])
-def test_the_dependencies_of_a_job_include_cancelled_ones(pgqueue, admin, cancelled, in_admin):
+def test_cancelled_dependencies_are_requeued_on_request(pgqueue, admin, cancelled, in_admin):
     dependent = nothing.using(depends_on=[cancelled]).enqueue()
 
     if in_admin:
-        submit_form(admin.post(f"{LIST}{dependent.job_id}/requeue_dependencies/"))
+        submit_form(admin.post(f"{LIST}{dependent.job_id}/requeue_cancelled_dependencies/"))
     else:
-        pgqueue("requeue", "--dependencies-of", dependent.id)
+        pgqueue("requeue", "--dependencies-of", dependent.id, "--status", "cancelled")
 
     assert run_jobs() == [] and len(advance_time("31d")) == 2
 

@@ -9,9 +9,13 @@ from .checks import STATUS
 
 SAMPLE_ROWS = 5_000
 
+# The planner expects ten elements in such an array, so it looks each job up and never prefers to scan their table.
+IDS_SQL = "SELECT unnest(ARRAY(SELECT depends_on_id FROM django_pgqueue_jobdependency WHERE job_id = %s))"
+
 COUNTS_SQL = f"""
 SELECT count(*), count(*) FILTER (WHERE status = 'done'),
-       count(*) FILTER (WHERE status IN ('failed', 'cancelled', 'deleted'))
+       count(*) FILTER (WHERE status IN ('failed', 'cancelled', 'deleted')),
+       count(*) FILTER (WHERE status = 'cancelled')
   FROM (SELECT {STATUS} AS status FROM django_pgqueue_jobdependency WHERE job_id = %(id)s OFFSET 0) AS dependency
 """
 
@@ -70,7 +74,7 @@ SELECT ARRAY(SELECT id FROM stuck ORDER BY id LIMIT %(limit)s), (SELECT count(*)
 
 
 def counts(connection: Connection, job_id: int) -> DependencyCounts:
-    return DependencyCounts(*fetch(connection, COUNTS_SQL, {"id": job_id})[0])
+    return DependencyCounts.of(*fetch(connection, COUNTS_SQL, {"id": job_id})[0])
 
 
 class Stuck(NamedTuple):
