@@ -3,7 +3,11 @@ A *handler* is the task that ``on_dead_letter`` names. It gets the arguments of 
 
 A job stores its handler in the column *on_dead_letter*, from which a trigger enqueues it in the transaction that fails
 the job (``sql/dead_letter_handlers_1.sql``). An attempt corrects that column if the deployed code names another
-handler or none. That also covers jobs that were enqueued without one. The handler's job has the cause in *dead_letter*.
+handler or none. That also covers jobs that were enqueued without one. The two jobs refer to each other in
+*handler_job_id* and *dead_letter*. If the database refuses the handler's job, it waits as a deferred call.
+
+A handler must not report a failure that a requeue has undone. So the trigger cancels one that is still waiting, and a
+handler checks for a requeue before its first attempt (`execution.dead_letter_handlers`).
 """
 
 import json
@@ -36,8 +40,11 @@ class DeadLetter(NamedTuple):
     @classmethod
     def from_json(cls, text: str | None) -> DeadLetter | None:
         """Read a job's column, which can be edited."""
-        with suppress(TypeError, ValueError, RecursionError):
-            return cls(**json.loads(text or "null"))
+        with suppress(ValueError, RecursionError):
+            stored = json.loads(text or "null")
+            if isinstance(stored, dict) and type(stored.get("job_id")) is int:
+                defaults = {"task_path": "", "metadata": {}}
+                return cls(**defaults | {name: stored[name] for name in cls._fields if name in stored})
         return None
 
 

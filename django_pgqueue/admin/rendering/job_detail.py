@@ -14,7 +14,7 @@ from django_pgqueue.admin.visible_jobs import CallReader
 from django_pgqueue.core.formatting import format_duration, format_exact_duration
 from django_pgqueue.core.states import Status
 from django_pgqueue.core.typed_values import TYPES
-from django_pgqueue.models import Job, JobAttempt
+from django_pgqueue.models import Job, JobAttempt, handlers
 from django_pgqueue.models.calls import (
     UNREADABLE,
     Call,
@@ -124,10 +124,21 @@ def details(job: Job, call: Call, list_url: str, worker: str = "") -> Iterator[F
         Fact(gettext("Job key"), call.scrub(job.job_key or "")),
         Fact(gettext("Concurrency group"), call.scrub(job.lane or "")),
         Fact(gettext("Deferred call"), deferred_call(job)),
+        Fact(gettext("Handler"), (handler := handlers.handler_path(job)) and link("task", handler)),
+        Fact(gettext("Job of the handler"), _handler_job(job, list_url)),
+        Fact(gettext("Handled dead letter"), (handled := handlers.dead_letter_id(job)) and job_link(list_url, handled)),
         Fact(gettext("Worker"), worker or job.claimed_by),
         Fact(gettext("Backend"), job.backend != "default" and job.backend),
     ]
     yield from (fact for fact in optional if fact.value)
+
+
+def _handler_job(job: Job, list_url: str) -> str:
+    if job.handler_job_id is None:
+        return ""
+    if handlers.is_handler_refused(job):
+        return gettext("The database refuses it. Workers keep trying, and log the reason.")
+    return job_link(list_url, job.handler_job_id)
 
 
 def dependencies(job: Job, list_url: str, now: datetime, read_calls: CallReader) -> dict[str, Any] | None:
