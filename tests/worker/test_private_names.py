@@ -9,7 +9,7 @@ from types import ModuleType
 
 import psycopg
 import pytest
-from asgiref import sync
+from asgiref import local, sync
 from django.core.management import CommandError, call_command
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.views.decorators import debug
@@ -54,6 +54,19 @@ def test_doctor_reports_it_before_a_deploy(monkeypatch, capsys, flags):
         call_command("pgqueue", "doctor", *flags)
 
     assert capsys.readouterr().out.startswith("ERROR    This version of django_pgqueue can't run jobs with asgiref")
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("name", ["_DefaultLocal", "_lock"])
+def test_doctor_reports_a_change_of_the_lock_that_interruptions_avoid(monkeypatch, capsys, name):
+    changed = ModuleType("local")
+    exec(inspect.getsource(local).replace(name, f"{name}2"), vars(changed))
+    monkeypatch.setattr(private_names, "local", changed)
+
+    with pytest.raises(SystemExit, match="1"):
+        call_command("pgqueue", "doctor", "--tasks")
+
+    assert f"has no attribute '{name}'" in " ".join(capsys.readouterr().out.split())
 
 
 @pytest.mark.django_db(transaction=True)
