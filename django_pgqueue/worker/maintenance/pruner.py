@@ -85,7 +85,7 @@ class Pruner:
             self._has_references = True
             logger.warning(
                 "Old jobs that table %r references with a foreign key cannot be deleted. Store the job's id in a "
-                "BigIntegerField instead, or use a database-level on_delete such as DB_CASCADE.",
+                "BigIntegerField instead, or give the foreign key null=True and on_delete=DB_SET_NULL.",
                 error.diag.table_name,
             )
             return Unfinished(SLICE_PAUSE_SECONDS)

@@ -408,6 +408,7 @@ def test_pruning_skips_jobs_referenced_by_a_foreign_key_and_warns_once(session, 
     assert set(Job.objects.values_list("pk", flat=True)) == {kept, others[-1]}
     [warning] = caplog.records
     assert "'100% exports'" in warning.getMessage() and "BigIntegerField" in warning.getMessage()
+    assert "DB_SET_NULL" in warning.getMessage() and "CASCADE" not in warning.getMessage()
 
 
 @two_connections
