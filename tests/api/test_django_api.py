@@ -26,6 +26,11 @@ def by_account(account_id):
     return f"account:{account_id}"
 
 
+@task
+def flag_account(account_id):
+    pass
+
+
 OPTIONS = [
     {"job_key": "receipt:{account_id}", "if_exists": "debounce", "delay": "5s", "max_delay": 60},
     {"job_key": "{{literal}}", "priority": "5", "queue_name": "email", "takes_context": False, "backend": "default"},
@@ -34,6 +39,7 @@ OPTIONS = [
     {"max_attempts": "3", "backoff": "1m", "timeout": "90s", "expires": "1h", "release_connections": False},
     {"share_threads": False},
     {"cancel_on": KeyError, "fail_on": [ValueError]},
+    {"on_dead_letter": flag_account},
 ]
 
 

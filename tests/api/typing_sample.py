@@ -38,6 +38,36 @@ async def crawl(context: Context, depth: int) -> float:
 def clean_up(days: int) -> None: ...
 
 
+@task(takes_context=True)
+def flag_order(context: Context, order_id: int) -> None: ...
+
+
+@task(on_dead_letter=flag_order)
+async def ship(order_id: int) -> str:
+    return str(order_id)
+
+
+@task(takes_context=True, on_dead_letter=flag_order)
+def pack(context: Context, order_id: int) -> int:
+    return context.attempt
+
+
+def handlers() -> None:
+    def by_name(order_id: str) -> None: ...
+
+    def by_customer(customer_id: int) -> None: ...
+
+    def with_context(context: Context, order_id: int, note: str) -> None: ...
+
+    assert_type(ship.enqueue(order_id=1).return_value, str)
+    assert_type(pack.enqueue(1).return_value, int)
+    pack.enqueue("1")  # error
+    task(on_dead_letter=flag_order)(by_name)  # error
+    task(on_dead_letter=flag_order)(by_customer)  # error
+    task(takes_context=True, on_dead_letter=flag_order)(with_context)  # error
+    task(on_dead_letter=by_name)  # error
+
+
 def arguments() -> None:
     add.enqueue(1, b=2)
     add.enqueue("x")  # error

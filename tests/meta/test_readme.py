@@ -73,6 +73,21 @@ class TestOptions:
         assert [len(advance_time(time)) for time in ("4m", "3m")] == [1, 1]
         assert Job.objects.get().max_attempts == 10
 
+    def test_a_dead_letter_runs_its_handler(self, shop, define):
+        exec("@task\ndef flag_user(user_id): return f'flagged {user_id}'", vars(shop.tasks))
+        define(OPTIONS["React to a final failure"]).using(max_attempts=1).enqueue(7)
+        shop.tasks.print = mock.Mock(side_effect=OSError)
+
+        assert run_jobs()[-1].return_value == "flagged 7"
+
+    def test_a_batch_is_cancelled_through_its_summary(self, shop):
+        rows = shop.tasks.sync_user.enqueue_many([[1], [2]])
+        summary = shop.tasks.sync_user.using(depends_on=rows, on_dependency_failure="run").enqueue(7)
+
+        exec(OPTIONS["Count, cancel or retry a batch"], {"summary": summary})
+
+        assert [each.args for each in run_jobs()] == [[7]]
+
     def test_a_delayed_job_runs_after_two_days(self, shop):
         exec(OPTIONS["Run later"], vars(shop.tasks))
 
