@@ -91,6 +91,14 @@ def test_paused_postpones_and_resumes_every_job(server, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.extended
+def test_dead_letters_waits_for_every_handler(server, tmp_path):
+    result = run_once(server, tmp_path, "dead-letters", "handled")
+
+    assert result["seconds"] > result["jobs"] / result["jobs_per_s"]
+
+
+@pytest.mark.slow
+@pytest.mark.extended
 def test_mixed_runs_short_jobs_beside_long_ones(server, tmp_path):
     result = run_once(server, tmp_path, "mixed", "long-default")
 

@@ -9,6 +9,7 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
+from multiprocessing import get_context
 
 import django
 
@@ -31,7 +32,11 @@ def main(arguments: list[str]) -> None:
             work.install()
             print_result()
         case ["loop", count, slots]:
-            _loop(int(count), int(slots))
+            timer = Timer()
+            _loop(range(int(count)), int(slots))
+            timer.print_result()
+        case ["loop", count, slots, processes]:
+            _loop_in_processes(int(count), int(slots), int(processes))
         case ["io-loop", count, slots]:
             asyncio.run(_io_loop(int(count), int(slots)))
             signal.pause()  # Like a worker, run until stopped.
@@ -116,9 +121,24 @@ def _call(count: int) -> None:
     timer.print_result()
 
 
-def _loop(count: int, slots: int) -> None:
-    """Call the function *count* times without a queue, spread over *slots* threads or coroutines."""
-    parts = [range(slot, count, slots) for slot in range(slots)]
+def _loop_in_processes(count: int, slots: int, processes: int) -> None:
+    """Divide the calls and the slots of `_loop` among forks of this process."""
+    forks = [
+        get_context("fork").Process(target=_loop, args=(range(number, count, processes), slots // processes))
+        for number in range(processes)
+    ]
+    timer = Timer()
+    for fork in forks:
+        fork.start()
+    for fork in forks:
+        fork.join()
+        assert fork.exitcode == 0
+    timer.print_result()
+
+
+def _loop(all_numbers: range, slots: int) -> None:
+    """Call the function for each of *all_numbers* without a queue, spread over *slots* threads or coroutines."""
+    parts = [all_numbers[slot::slots] for slot in range(slots)]
 
     def call_each(numbers: range) -> None:
         for number in numbers:
@@ -132,7 +152,6 @@ def _loop(count: int, slots: int) -> None:
     async def await_all() -> None:
         await asyncio.gather(*map(await_each, parts))
 
-    timer = Timer()
     if asyncio.iscoroutinefunction(TASK.func):
         asyncio.run(await_all())
     else:
@@ -141,7 +160,6 @@ def _loop(count: int, slots: int) -> None:
             thread.start()
         for thread in threads:
             thread.join()
-    timer.print_result()
 
 
 async def _io_loop(count: int, slots: int) -> None:
