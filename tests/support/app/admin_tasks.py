@@ -46,3 +46,8 @@ def import_orders(upload_id, part=None):
 @task
 def notify_merchant(upload_id):
     pass
+
+
+@task
+def greet(token, context, user_id=None):
+    return context
