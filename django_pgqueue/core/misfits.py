@@ -1,0 +1,81 @@
+"""
+Find the arguments that a task's annotations exclude, such as the string ``"false"`` for a ``bool``.
+
+Only plain annotations count: a type in EXPECTED, which may be optional or in a list or dictionary. A union of several
+types, or a decorator that may change the value, allows anything. `annotations.convert` reports an invalid date or the
+like.
+"""
+
+from collections.abc import Callable, Iterable, Mapping
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal, InvalidOperation
+from types import NoneType
+from typing import Any, get_args, get_origin
+from uuid import UUID
+
+from django.utils.translation import gettext
+from django.utils.translation import gettext_lazy as _
+
+from .annotations import annotation_of, defaults_to_none, union_members
+
+# What to type for each annotation.
+EXPECTED = {
+    bool: _("true or false, in lowercase and without quotes"),
+    int: _("a whole number, without quotes"),
+    float: _("a number, without quotes"),
+    str: _("text in double quotes"),
+    list: _("a list in square brackets"),
+    dict: _("a dictionary in curly braces"),
+    Decimal: _("a finite number, such as 19.90"),
+    UUID: _('a UUID, such as "6f1c2a9e-7b34-4d58-9a10-c3e5f7a9b2d4"'),
+    date: _('a date, such as "2030-01-31"'),
+    datetime: _('a date and time, such as "2030-01-31 18:00"'),
+    time: _('a time, such as "18:00"'),
+    timedelta: _('a duration, such as "1h30m"'),
+}
+ACCEPTED: dict[type, Any] = {int: int, float: int | float, list: list | tuple, dict: Mapping}
+
+
+def misfit(function: Callable[..., Any] | None, name: str, value: Any) -> str:
+    """
+    Return a sentence that says what the parameter *name* takes instead of *value*, or "" if that may fit.
+
+    It has no full stop, and doesn't quote the value, which may be secret.
+    """
+    if function is None or (value is None and defaults_to_none(function, name)):
+        return ""
+    if (kind := _unmet_type(value, annotation_of(function, name))) is None:
+        return ""
+    return gettext("%(name)s is annotated to take %(expected)s") % {"name": repr(name), "expected": EXPECTED[kind]}
+
+
+def _unmet_type(value: Any, hint: Any) -> type | None:
+    """Return the first type in *hint* that excludes its part of *value*."""
+    members = union_members(hint)
+    required = [each for each in members if each is not NoneType]
+    if len(required) != 1 or (value is None and NoneType in members):
+        return None
+    kind, item_hints = get_origin(required[0]) or required[0], get_args(required[0])
+    if not isinstance(kind, type) or kind not in EXPECTED:
+        return None
+    if not _fits(value, kind):
+        return kind
+    if not item_hints:
+        return None
+    items: Iterable[Any] = value.values() if kind is dict else value
+    return next(filter(None, (_unmet_type(item, item_hints[-1]) for item in items)), None)
+
+
+def _fits(value: Any, kind: type) -> bool:
+    if value is None:
+        return False
+    if kind is bool:
+        return value in (True, False)  # 1 and 0 do what they mean.
+    if kind is str:
+        return not isinstance(value, int | float | list | dict)  # A date or the like may be the caller's choice.
+    if kind is Decimal:
+        try:
+            return Decimal(str(value)).is_finite()
+        except InvalidOperation:  # The conversion reports that.
+            return True
+    return isinstance(value, ACCEPTED.get(kind, object))
