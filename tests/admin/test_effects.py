@@ -8,7 +8,7 @@ from django.core.management import CommandError
 from django.db import connection
 from django.urls import reverse
 
-from django_pgqueue import once
+from django_pgqueue import Fail, once
 from django_pgqueue.admin.effects import OutcomeForm
 from django_pgqueue.db.effects import Execution, begin
 from django_pgqueue.models import Effect, Job
@@ -347,3 +347,52 @@ def test_the_confirmation_says_if_effects_remain(admin, in_doubt, monkeypatch, l
 
     assert (f"Only the first {limit} effects are included." in page.content.decode()) == has_more
     assert page.context["count"] == limit
+
+
+class TestAJobThatFailsForAnUnknownOutcome:
+    @pytest.fixture
+    def charge(self):
+        gateway = Gateway(TimeoutError("no answer"))
+        return lambda: once("charge", gateway.charge, unknown="fail")
+
+    def begin(self, charge):
+        """Run a job that leaves the outcome unknown, and isn't retried."""
+        job_id, _ = run_attempt(charge)
+        Job.objects.get(pk=job_id).cancel()
+        return job_id
+
+    def is_listed(self, client, **query):
+        return page_of() in text_of(client.get(LIST, query))
+
+    def test_its_effect_is_holding_jobs_until_it_is_answered(self, admin, charge, pgqueue):
+        job_id, _ = run_attempt(charge)
+        assert not self.is_listed(admin, holding=1)
+
+        run_next_attempt(job_id)
+
+        assert "1 job has failed" in text_of(admin.get(LIST, {"holding": 1}))
+        assert [each["failed"] for each in json.loads(pgqueue("effects", "--holding", "--json"))] == [1]
+        answer(admin, "happened")
+        assert (self.is_listed(admin, holding=1), row(job_id, "status")) == (False, ("failed",))
+
+    @pytest.mark.parametrize("prefix", ["#", ""])
+    def test_a_search_finds_it_by_the_job_that_began_it_or_failed_for_it(self, admin, charge, prefix):
+        began, failed = self.begin(charge), run_attempt(charge)[0]
+
+        found = [self.is_listed(admin, q=f"{prefix}{job_id}") for job_id in (began, failed, make_job("failed").pk)]
+
+        assert found == [True, True, False]
+
+    def test_jobs_that_catch_the_failure_need_no_answer_and_do_not_accumulate(self, admin, charge):
+        def catch():
+            with pytest.raises(Fail):
+                charge()
+
+        self.begin(charge)
+        failed, _ = run_attempt(charge)
+
+        *_, (last, _) = [run_attempt(catch) for _ in range(3)]
+
+        assert Effect.objects.get().held_jobs == [failed, last]
+        Job.objects.get(pk=failed).discard()
+        assert not self.is_listed(admin, holding=1)
