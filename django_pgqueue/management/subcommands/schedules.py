@@ -9,7 +9,7 @@ from django_pgqueue.core.formatting import to_local_time
 from django_pgqueue.core.parsing import did_you_mean
 from django_pgqueue.core.text import manage_command
 from django_pgqueue.models import Schedule
-from django_pgqueue.models.schedules import with_setup_errors
+from django_pgqueue.models.schedules import live_job_ids, with_setup_errors
 
 from ..arguments import as_list
 from .base import Invocation, add_subcommand
@@ -38,6 +38,8 @@ def manage_schedules(command: Invocation) -> None:
             job_ids[schedule.name] = _run(command, schedule)
         else:
             schedule.switch(on=flag == "on")
+        if flag == "off":
+            _warn_of_live_jobs(command, schedule)
     if job_ids and len(job_ids) == len(chosen) and not command.options["json"]:
         return
     command.print_rows(
@@ -54,6 +56,14 @@ def _get(command: Invocation, schedules: Any, name: str) -> Schedule:
         listing = manage_command("pgqueue schedules", backend=command.backend.alias)
         raise CommandError(f"There is no schedule {name!r}.{hint} To list schedules, run: {listing}")
     return schedule
+
+
+def _warn_of_live_jobs(command: Invocation, schedule: Schedule) -> None:
+    if ids := live_job_ids([schedule]):
+        cancel = manage_command("pgqueue cancel", *ids, backend=command.backend.alias)
+        jobs = f"the unfinished job {ids[0]}" if len(ids) == 1 else f"{len(ids)} unfinished jobs"
+        them = "it" if len(ids) == 1 else "them"
+        command.note(f"Warning: Disabling {schedule.name!r} doesn't affect {jobs}. To stop {them}, run: {cancel}")
 
 
 def _run(command: Invocation, schedule: Schedule) -> int:
