@@ -24,7 +24,7 @@ _HAS_FEW_DEPENDENTS = f"""NOT EXISTS (
 
 
 def _not_needed(ids: str) -> str:
-    """Any job that isn't done may still run or be requeued, and then needs its dependencies."""
+    """Return a query for the jobs in the CTE *ids* whose dependents are all done. Any other may run or be requeued."""
     return f"TABLE {ids} EXCEPT SELECT unnest(pgqueue_jobs_with_dependents(ARRAY(TABLE {ids}), '{{done}}'))"
 
 
@@ -33,18 +33,19 @@ def _not_needed(ids: str) -> str:
 # still needed are left out before: they may stay for years, and every pass would lock them again.
 PRUNE_SQL = f"""
 WITH scanned AS MATERIALIZED (
-    SELECT id, created_at, {_IS_OLD} AND id <> ALL(%(kept)s::bigint[]) AS is_old
+    SELECT id, created_at, on_dependency_failure IS NOT NULL AS has_dependencies,
+           {_IS_OLD} AND id <> ALL(%(kept)s::bigint[]) AS is_old
       FROM django_pgqueue_job
      WHERE id > %(after)s
      ORDER BY id
      LIMIT %(limit)s
 ), excess AS MATERIALIZED (
     SELECT job.id
-      FROM unnest(ARRAY(SELECT id FROM scanned WHERE is_old ORDER BY id)) AS job(id)
+      FROM (SELECT id, has_dependencies FROM scanned WHERE is_old ORDER BY id OFFSET 0) AS job
      CROSS JOIN LATERAL (
             SELECT true FROM django_pgqueue_jobattempt WHERE job_id = job.id
             UNION ALL
-            (SELECT true FROM django_pgqueue_jobdependency WHERE job_id = ANY(ARRAY[job.id])
+            (SELECT true FROM django_pgqueue_jobdependency WHERE has_dependencies AND job_id = ANY(ARRAY[job.id])
               ORDER BY job_id, depends_on_id LIMIT %(related)s + 1)
             UNION ALL
             ({_DEPENDENTS} LIMIT %(related)s + 1)
