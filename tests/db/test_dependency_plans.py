@@ -100,7 +100,10 @@ def calls_for(ids):
     }
     job = Job.objects.get(pk=ids[0])
     return {
-        **{name: partial(execute, text, parameters) for name, text in statements().items()},
+        # A queryset's subquery has a positional parameter.
+        **{
+            name: partial(execute, text, ids[:1] if "%s" in text else parameters) for name, text in statements().items()
+        },
         "the trigger of a deletion": partial(execute, "DELETE FROM django_pgqueue_job WHERE id = ANY(%s)", [ids]),
         **{each.__name__: each(job).count for each in (dependencies_of, dependents_of, failed_dependencies_of)},
     }

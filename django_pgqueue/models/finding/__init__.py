@@ -23,6 +23,7 @@ searches, as for ``?queue=mail``:
 These hints guide the planner:
 
 - `analysis.without_status_indexes` hides the status, so that a read by ID uses the primary key.
+- `hints.never_by_status` does that for a queryset that others will filter, such as a job's dependencies.
 - `hints.by_ids` passes IDs as an array of unknown size, so that they are neither joined nor found by a table scan.
 - `hints.through_indexes` names each status by itself and forces a bitmap scan, which combines their indexes.
 - `statuses.index_scans` forces a plain index scan, which can stop at a limit.
