@@ -13,9 +13,10 @@ def install() -> None:
     call_command("migrate", verbosity=0)
 
 
-def queue(count: str) -> float:
-    """Queue *count* messages, and return the seconds that this took."""
-    messages = [("Our news", "We have new teapots.\n" * 50, None, [f"{n}@example.com"]) for n in range(int(count))]
+def queue(count: str, recipients: str) -> float:
+    """Queue *count* messages, each to that many *recipients*, and return the seconds that this took."""
+    lists = [[f"reader{n}-{each}@example.com" for each in range(int(recipients))] for n in range(int(count))]
+    messages = [("Our news", "We have new teapots.\n" * 50, None, addresses) for addresses in lists]
     began = time.monotonic()
     send_mass_mail(messages)
     return time.monotonic() - began
