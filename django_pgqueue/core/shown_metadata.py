@@ -1,0 +1,3 @@
+"""How apps want the metadata of their tasks' jobs to be shown. They register that through `sources`."""
+
+job_id_keys: dict[str, str] = {}  # by task path; see `sources.link_to_jobs`
