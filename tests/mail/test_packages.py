@@ -2,6 +2,7 @@
 
 import json
 import shutil
+from base64 import b64decode
 
 import pytest
 
@@ -11,17 +12,29 @@ from tests.support.projects import Project, new_database
 
 from .helpers import GONE
 
+pytestmark = [pytest.mark.package, pytest.mark.django_db]
 
-@pytest.mark.package
-@pytest.mark.django_db
-def test_a_tenants_message_reaches_a_provider_as_anymail_would_have_sent_it(tmp_path):
+
+@pytest.fixture(scope="module")
+def seen(tmp_path_factory, django_db_setup, django_db_blocker):
+    tmp_path = tmp_path_factory.mktemp("anymail")
     shutil.copy(ROOT / "tests" / "mail" / "scenario.py", tmp_path)
     shutil.copytree(ROOT / "tests" / "integrations" / "tenant_site" / "customers", tmp_path / "customers")
-    with new_database("anymail") as (name, server):
+    with django_db_blocker.unblock(), new_database("anymail") as (name, server):
         variables = {**server, "DATABASE_NAME": name, "no_proxy": "127.0.0.1"}
         project = Project(tmp_path, variables, programs_with("django-anymail", "django-tenants"))
-        seen = json.loads(project.run("python", "scenario.py").splitlines()[-1])
+        return json.loads(project.run("python", "scenario.py").splitlines()[-1])
 
+
+def test_text_attachments_and_fail_silently_work_as_without_the_queue(seen):
+    direct, queued = seen["silently"]
+    number, requests = queued
+
+    assert (queued, number, len(requests)) == (direct, 2, 2)
+    assert "Café in Zürich" in b64decode(requests[0]["message"]["attachments"][0]["content"]).decode()
+
+
+def test_a_tenants_message_reaches_a_provider_as_anymail_would_have_sent_it(seen):
     queued, requeued, direct = seen["requests"]
     assert queued == direct and queued["message"]["merge_vars"] and queued["message"]["images"]
     assert [each["email"] for each in requeued["message"]["to"]] == [GONE]

@@ -4,11 +4,12 @@ import pytest
 from django.core import mail
 from django.urls import reverse
 
+from django_pgqueue.contrib.mail import mailer
 from django_pgqueue.models import Job
 from django_pgqueue.testing import run_jobs
 from tests.support.app import mail_tasks
 
-from .helpers import ADA, BOB, mail_jobs, statuses, stored_messages
+from .helpers import ADA, BOB, GONE, GREY, mail_jobs, retry_now, statuses, stored_messages
 
 pytestmark = pytest.mark.django_db
 
@@ -50,6 +51,41 @@ def test_a_kept_message_is_sent_with_a_new_id(smtp, keep_sent, admin):
     assert (smtp.recipients, len(set(ids))) == ([ADA, BOB, ADA, BOB], 4)
     assert [job.metadata["message_id"] for job in mail_jobs()] == ids
     assert "Run again" in page and "Invoice 17" in page
+
+
+def test_a_job_that_is_cancelled_while_the_server_confirms_is_not_sent_again_by_a_requeue(smtp, keep_sent, monkeypatch):
+    deliver = mailer.deliver
+
+    def deliver_and_cancel(*arguments):
+        replies = deliver(*arguments)
+        mail_jobs().cancel()
+        return replies
+
+    mail.send_mail("Invoice 17", "Hello", None, [ADA])
+    with monkeypatch.context() as patch:
+        patch.setattr(mailer, "deliver", deliver_and_cancel)
+        run_jobs()
+
+    mail_jobs().filter(status="cancelled").requeue()
+    run_jobs(raise_errors=True)
+
+    assert (smtp.recipients, statuses(), mail_jobs().get().claim_version > 1) == ([ADA], ["done"], True)
+    mail_jobs().run_again()
+    run_jobs(raise_errors=True)
+    assert smtp.recipients == [ADA, ADA]
+
+
+def test_the_copy_of_a_partly_refused_message_goes_to_everyone_and_names_no_refusal(smtp, keep_sent):
+    mail.send_mail("Invoice 17", "Hello", None, [ADA, GREY, GONE])
+    run_jobs()
+    smtp.replies.clear()
+    retry_now()
+
+    copy = mail_jobs().get(status="done").run_again()
+    run_jobs(raise_errors=True)
+
+    assert smtp.received[-1].recipients == [ADA, GREY, GONE]
+    assert mail_jobs().get(pk=copy.pk).metadata.keys() == {"recipients", "message_id", "subject"}
 
 
 def test_the_copy_is_sent_although_the_original_is_pruned_first(smtp, keep_sent):

@@ -29,7 +29,7 @@ class Server(socketserver.ThreadingTCPServer):
     After the reply HANG, the session is silent until the client disconnects. A message counts as received even so.
 
     The server hangs up after *max_messages* in a session, and takes *max_recipients* for each. It confirms them only
-    while *confirming* is set.
+    while *confirming* is set. It announces *pipelining* if that is true.
     """
 
     daemon_threads = True
@@ -41,6 +41,7 @@ class Server(socketserver.ThreadingTCPServer):
         self.received: list[Received] = []
         self.asked: list[str] = []  # the address of every RCPT command
         self.sessions = 0
+        self.pipelining = False
         self.max_messages = self.max_recipients = math.inf
         self.confirming = threading.Event()
         self.confirming.set()
@@ -56,7 +57,7 @@ class Session(socketserver.StreamRequestHandler):
 
     def handle(self) -> None:
         self.server.sessions += 1
-        self.sender, self.accepted, self.messages = "", [], 0
+        self.sender, self.accepted, self.messages = None, [], 0
         with suppress(ConnectionError):
             self.reply(self.server.replies.get("greeting", "220 test"))
             for line in self.rfile:
@@ -66,19 +67,23 @@ class Session(socketserver.StreamRequestHandler):
 
     def answer(self, command: str, address: str) -> str:
         reply = self.server.replies.get(address or command, "221 Bye" if command == "QUIT" else "250 OK")
+        if command == "EHLO" and self.server.pipelining and reply.startswith("250"):
+            return f"250-test\r\n250-PIPELINING\r\n{reply}"
         if command == "MAIL":
-            self.sender, self.accepted = address, []
+            self.sender, self.accepted = address if reply.startswith("250") else None, []
+        elif command == "RCPT" and self.sender is None:
+            return "503 Need MAIL"
         elif command == "RCPT":
             self.server.asked.append(address)
             reply = reply if len(self.accepted) < self.server.max_recipients else "452 Too many recipients"
             self.accepted += [address] if reply.startswith("250") else []
-        elif command == "DATA":
+        elif command == "DATA" and command not in self.server.replies:
             return self.receive() if self.accepted else "554 No valid recipients"
         return reply
 
     def receive(self) -> str:
         self.reply("354 Go on")
-        lines = iter(lambda: self.rfile.readline() or b".\r\n", b".\r\n")
+        lines = iter(self.read_line, b".\r\n")
         content = b"".join(line.removeprefix(b".") for line in lines)
         if (reply := self.server.replies.get(".", "250 OK")) in ("250 OK", HANG):
             self.server.received.append(Received(self.sender, self.accepted, content))
@@ -86,11 +91,18 @@ class Session(socketserver.StreamRequestHandler):
             self.server.confirming.wait()
         return reply
 
+    def read_line(self) -> bytes:
+        if not (line := self.rfile.readline()):
+            raise ConnectionError
+        return line
+
     def reply(self, text: str) -> None:
         if text == HANG:
             self.rfile.read()
         else:
             self.wfile.write(f"{text}\r\n".encode())
+        if text.startswith("421"):
+            raise ConnectionError
 
 
 @contextmanager

@@ -25,8 +25,8 @@ class Delivery(models.Model):
     """
     What one job has left to send. Unlike arguments, this can't be edited to redirect a message.
 
-    *recipients* is ``None`` for all of the message's, and empty once it has been sent. A *refusal* is the server's
-    answer to another job, which this job has yet to report.
+    *recipients* is ``None`` for all of the message's. A *refusal* is the server's answer to another job, which this job
+    has yet to report, or `deliveries.ALREADY_SENT`.
     """
 
     job_id = models.BigIntegerField(primary_key=True)

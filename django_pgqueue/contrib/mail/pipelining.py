@@ -1,53 +1,78 @@
 """
 Send a message's commands together if the server allows it (RFC 2920), which smtplib can't do.
 
-That takes two round trips instead of three, plus one for each recipient. smtplib still judges every reply.
+A message then takes two round trips, instead of three plus one for each recipient. `send_envelope` and `send_content`
+together do what ``SMTP.sendmail()`` does, and raise the same errors. After an error, replies may be unread and the
+server may expect the content, so the caller must close the connection.
 """
 
+import re
 import smtplib
-from inspect import getattr_static
-from types import FunctionType
+from types import FunctionType, MethodType
 from typing import Any
 
-from .timeouts import CONFIRMATION_SECONDS, await_reply
+from . import socket_waits
+from .replies import CLOSING
 
 MAX_RECIPIENTS = 100  # Their replies fit in the sockets' buffers, so neither side can block while the other writes.
+OK, WILL_FORWARD, START_INPUT = 250, 251, 354
+SENDING_METHODS = ("sendmail", "mail", "rcpt", "data", "putcmd", "send", "getreply")
 
 
-def sendmail(connection: Any, sender: str, recipients: list[str], content: Any, *args: Any, **kwargs: Any) -> Any:
-    """Call smtplib's method of that name. After an error, replies may be unread, so close the connection."""
+def is_plain_smtplib(connection: Any) -> bool:
+    """Return whether nothing overrides or wraps how *connection* sends. That might redirect a message, or skip it."""
+    return all(_is_smtplibs(getattr(connection, name, None)) for name in SENDING_METHODS)
+
+
+def _is_smtplibs(method: Any) -> bool:
+    """A wrapper can copy a function's name and module, and a proxy its ``__class__``, so this reads neither."""
+    function = method.__func__ if type(method) is MethodType else None
+    return type(function) is FunctionType and function.__globals__ is vars(smtplib)
+
+
+def is_allowed(connection: smtplib.SMTP, recipients: list[str]) -> bool:
     connection.ehlo_or_helo_if_needed()
-    is_plain = _is_smtplibs(type(connection)) and isinstance(content, bytes)
-    if not (is_plain and connection.has_extn("pipelining")) or args or kwargs or len(recipients) > MAX_RECIPIENTS:
-        return type(connection).sendmail(connection, sender, recipients, content, *args, **kwargs)
+    return connection.has_extn("pipelining") and len(recipients) <= MAX_RECIPIENTS
 
-    size = f" size={len(content)}" if connection.has_extn("size") else ""
+
+def send_envelope(connection: smtplib.SMTP, sender: str, recipients: list[str], size: int) -> dict[str, Any]:
+    """Send MAIL, each RCPT and DATA, and return the refused recipients' replies. The reply to DATA is left unread."""
+    size_option = f" SIZE={size}" if connection.has_extn("size") else ""
     commands = [
-        f"mail FROM:{smtplib.quoteaddr(sender)}{size}",
-        *(f"rcpt TO:{smtplib.quoteaddr(each)}" for each in recipients),
-        "data",
+        f"MAIL FROM:{smtplib.quoteaddr(sender)}{size_option}",
+        *(f"RCPT TO:{smtplib.quoteaddr(each)}" for each in recipients),
+        "DATA",
     ]
     if any("\r" in each or "\n" in each for each in commands):
         raise ValueError("An address contains a line break.")
     connection.send("".join(f"{each}\r\n" for each in commands))
-    # The server may hold its replies back until it has the last, so the commands' timeouts add up.
-    timeout = connection.sock.gettimeout()
-    connection.sock.settimeout(max(timeout, min(timeout * len(commands), CONFIRMATION_SECONDS)))
-    await_reply(connection)
-
-    def putcmd(command: str, arguments: str = "") -> None:
-        if command == "rset":  # The server may already expect the content, so hang up instead.
-            connection.close()
-            raise smtplib.SMTPServerDisconnected
-
-    connection.putcmd = putcmd
-    try:
-        return type(connection).sendmail(connection, sender, recipients, content)
-    finally:
-        del connection.putcmd
+    with socket_waits.awaiting_replies(connection, len(commands)):
+        code, text = connection.getreply()
+        if code != OK:
+            raise smtplib.SMTPSenderRefused(code, text, sender)
+        return _read_refusals(connection, recipients)
 
 
-def _is_smtplibs(connection_class: type) -> bool:
-    """A subclass or a wrapper of these methods may change the addresses, or send nothing."""
-    methods = (getattr_static(connection_class, name, None) for name in ("sendmail", "mail", "rcpt", "putcmd"))
-    return all(type(each) is FunctionType and each.__globals__ is vars(smtplib) for each in methods)
+def _read_refusals(connection: smtplib.SMTP, recipients: list[str]) -> dict[str, Any]:
+    refused = {}
+    for recipient in recipients:
+        code, text = connection.getreply()
+        if code not in (OK, WILL_FORWARD):
+            refused[recipient] = (code, text)
+        if code == CLOSING or len(refused) == len(recipients):
+            raise smtplib.SMTPRecipientsRefused(refused)
+    return refused
+
+
+def send_content(connection: smtplib.SMTP, content: bytes) -> None:
+    """Read the reply to DATA, send the *content*, and read the confirmation."""
+    _expect(connection, START_INPUT)
+    escaped = re.sub(rb"(?m)^\.", b"..", content)  # A line with only a dot ends the content (RFC 5321, 4.5.2).
+    connection.send(escaped.removesuffix(b"\r\n") + b"\r\n.\r\n")
+    _expect(connection, OK)
+
+
+def _expect(connection: smtplib.SMTP, expected: int) -> None:
+    code, text = connection.getreply()
+    if code != expected:
+        raise smtplib.SMTPDataError(code, text)

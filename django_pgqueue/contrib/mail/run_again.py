@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 
 from django_pgqueue.models import Job
 
-from . import serialization
+from . import refusals, serialization
 from .models import Delivery, Message
 from .tasks import metadata_of, send_email
 
@@ -25,4 +25,4 @@ def copy_messages(database: str, copy_ids: Mapping[int, int]) -> None:
         data = serialization.with_new_headers(deliveries.values_list("message__data", flat=True).get(pk=job_id))
         message = Message.objects.using(database).create(data=data)
         deliveries.create(job_id=copy_ids[job_id], message_id=message.pk)
-        jobs.filter(pk=copy_ids[job_id]).update(metadata=(metadata or {}) | metadata_of(data))
+        jobs.filter(pk=copy_ids[job_id]).update(metadata=refusals.without_notes(metadata or {}) | metadata_of(data))

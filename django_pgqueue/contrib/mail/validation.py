@@ -1,12 +1,15 @@
 """Refuse in the caller a message that its job couldn't send. Nothing here contacts the server."""
 
 import email.message
+import logging
 from typing import Any
 
 from django.core.mail import EmailMessage
 from django.core.mail.backends.smtp import EmailBackend as SMTPBackend
 
 from . import mailer, serialization
+
+logger = logging.getLogger("django_pgqueue")
 
 # Both exceed what providers accept, such as Gmail's 2,000 recipients and Exchange Online's 150 MB.
 MAX_RECIPIENTS = 10_000  # Their addresses must fit in a job's metadata.
@@ -51,6 +54,20 @@ def check_sendable(message: EmailMessage, backend: Any) -> None:
         backend.build_message_payload(message, backend.send_defaults)
     elif not serialization.has_own_rendering(message):  # Otherwise dump() renders it, which must happen only once.
         serialization.render(message)
+
+
+def is_skipped_silently(message: EmailMessage, backend: Any) -> bool:
+    """With ``fail_silently``, Anymail skips a message that it can't send, whereas Django's SMTP backend raises."""
+    if not mailer.is_anymail(backend):
+        return False
+    from anymail.exceptions import AnymailError
+
+    try:
+        check_sendable(message, backend)
+    except AnymailError as error:
+        logger.warning("An email was not queued, because Anymail refuses it (%s).", type(error).__name__)
+        return True
+    return False
 
 
 def _check_smtp_address(address: Any, backend: Any) -> None:
