@@ -23,8 +23,8 @@ PATIENCE_SECONDS = 8  # replaces the tests' own patience, because many mutants m
 HUNG_SECONDS = 30
 # Generated tests catch a mutant only by chance, and the others take minutes or need more software.
 MARKERS = (
-    "not (hypothesis or slow or pgbouncer or pgpool or prometheus or rabbitmq or network or browser or package"
-    " or history or typing)"
+    "not (hypothesis or slow or pgbouncer or pgpool or postfix or prometheus or rabbitmq or network or browser"
+    " or package or history or typing)"
 )
 OPTIONS = ["-qq", "--tb=line", "--assert=plain", "-m", MARKERS]
 OPTIONS += ["--ignore", "tests/meta"]  # many of them would examine the rewritten source
