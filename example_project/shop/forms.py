@@ -13,7 +13,7 @@ IMPORT_COLUMNS = {
     "name": {"name", "customer"},
     "email": {"email", "emailaddress"},
     "item": {"item"},
-    "total": {"total", "totaleur", "totalineuros"},
+    "total": {"total", "totaleur", "totaleuro", "totaleuros", "totalineur", "totalineuro", "totalineuros"},
 }
 MAX_IMPORT_MEGABYTES = 2
 MAX_IMPORT_ROWS = 10_000

@@ -18,6 +18,9 @@ DELIMITERS = ",;\t|"
 MAX_TITLE_ROWS = 20  # above the header
 QUANTITY_HEADINGS = {"quantity", "qty", "count", "units", "pieces"}
 CURRENCY = re.compile(r"^(€|EUR)\s*|\s*(€|EUR)$", re.IGNORECASE)
+EURO = re.compile(r"€|\b(eur|euros?|978)\b", re.IGNORECASE)  # 978 is its number in ISO 4217.
+CURRENCY_HEADING = re.compile(r"(?!.*rate).*(currency|währung)|(ccy|curr?)(code)?$")
+OTHER_CURRENCY = re.compile(r"[A-Z]{0,2}[$£¥₹]|\b(USD|GBP|CHF|JPY|CNY|INR|CAD|AUD|SEK|NOK|DKK|PLN|CZK|(?i:dollars))\b")
 ONLY_EUROS = "Only amounts in euros can be imported. Convert them, or correct the file."
 # Anything else in the heading of an amount may be another unit, as in "Total ($)" or "Total (1000 €)".
 LETTER_PUNCTUATION_OR_EURO = re.compile(r"[^\W\d]|[\s€()\[\]/.,:*\u2013\u2014-]")
@@ -51,14 +54,10 @@ def read_rows(
     Yield the line number and the values of each row below the header, or raise `Unreadable`.
 
     *columns* maps each required column to its accepted headings, in lowercase letters only. *amounts* are the columns
-    that contain euros. Other columns are ignored, unless they name another currency.
+    that contain euros. Other columns and titles are ignored, unless they name another currency.
     """
-    titles, header, rows = _find_header(_decode(data), columns)
-    positions = {}
-    for column, headings in columns.items():
-        positions[column], *others = [index for index, cell in enumerate(header.cells) if _letters(cell) in headings]
-        if others:
-            raise Unreadable(f"The header has more than one column for “{column}”. Remove or rename the others.")
+    titles, header, rows = _find_header(_decode(data), columns, amounts)
+    positions = {column: _position(header, column, headings) for column, headings in columns.items()}
     _check_titles(titles, header, positions.values())
     for row in rows:
         if len(row.cells) > len(header.cells):
@@ -68,7 +67,9 @@ def read_rows(
             )
     for column in amounts:
         _check_unquoted_commas(rows, header, positions[column])
-        _check_currency(rows, header, positions[column])
+        _check_unit(header, positions[column])
+    if amounts:
+        _check_currencies(titles, header, rows, positions.values())
     for row in rows:
         if row.cells != header.cells:
             yield row.line, {column: row.cell(index) for column, index in positions.items()}
@@ -96,7 +97,9 @@ def _decode(data: bytes) -> str:
         ) from None
 
 
-def _find_header(text: str, columns: Mapping[str, Collection[str]]) -> tuple[list[Row], Row, list[Row]]:
+def _find_header(
+    text: str, columns: Mapping[str, Collection[str]], amounts: Collection[str]
+) -> tuple[list[Row], Row, list[Row]]:
     """Return the rows above the header, the header, and the rows below. The right delimiter reveals all *columns*."""
     fewest_missing = list(columns)
     for delimiter in DELIMITERS:
@@ -105,6 +108,7 @@ def _find_header(text: str, columns: Mapping[str, Collection[str]]) -> tuple[lis
             for row in islice(rows, MAX_TITLE_ROWS + 1):
                 first_rows.append(row)
                 found = {_letters(cell) for cell in row.cells}
+                found |= {column for column in amounts if _headings_with(column, row)}  # as in "Total (USD)"
                 missing = [column for column, headings in columns.items() if found.isdisjoint(headings)]
                 fewest_missing = min(fewest_missing, missing, key=len)
                 if not missing:
@@ -112,6 +116,23 @@ def _find_header(text: str, columns: Mapping[str, Collection[str]]) -> tuple[lis
         if not fewest_missing:
             return first_rows[:-1], first_rows[-1], list(rows)
     raise Unreadable(f"The file needs a header row at its top. These columns are missing: {', '.join(fewest_missing)}.")
+
+
+def _position(header: Row, column: str, headings: Collection[str]) -> int:
+    match [index for index, cell in enumerate(header.cells) if _letters(cell) in headings]:
+        case [position]:
+            return position
+        case []:  # Only an amount can be missing here.
+            [heading, *_] = _headings_with(column, header)
+            raise Unreadable(
+                f"Line {header.line}: the heading “{heading:.40}” does not stand for a {column} in euros. {ONLY_EUROS}"
+            )
+    raise Unreadable(f"The header has more than one column for “{column}”. Remove or rename the others.")
+
+
+def _headings_with(word: str, row: Row) -> list[str]:
+    """A single cell is a title, or a row that was split at the wrong delimiter."""
+    return [cell for cell in row.cells if word in _letters(cell)] if len(row.cells) > 1 else []
 
 
 def _check_titles(titles: list[Row], header: Row, positions: Collection[int]) -> None:
@@ -175,15 +196,24 @@ def _joined_amount(row: Row, position: int) -> str:
     return joined if match and len(match["fraction"] or "") <= 3 else ""
 
 
-def _check_currency(rows: list[Row], header: Row, position: int) -> None:
-    """Refuse the amounts at *position* if their heading, or a column “Currency”, has another unit than euros."""
+def _check_unit(header: Row, position: int) -> None:
     heading = header.cell(position)
     if unit := LETTER_PUNCTUATION_OR_EURO.sub("", heading):
         raise Unreadable(f"Line {header.line}: the heading “{heading:.40}” has the unit “{unit:.40}”. {ONLY_EUROS}")
-    currencies = [index for index, cell in enumerate(header.cells) if _letters(cell) == "currency"]
-    for row, index in product(rows, currencies):
-        if row.cells != header.cells and row.cell(index).lower() not in ("", "€", "eur", "euro", "euros"):
-            raise Unreadable(f"Line {row.line} has the currency “{row.cell(index):.40}”. {ONLY_EUROS}")
+
+
+def _check_currencies(titles: list[Row], header: Row, rows: list[Row], used: Collection[int]) -> None:
+    """Refuse anything but euros in a column of currencies, and a well-known currency in a title or an unused column."""
+    for row in titles:
+        if found := OTHER_CURRENCY.search(row.text):
+            raise Unreadable(f"Line {row.line} has the currency “{found[0]}”. {ONLY_EUROS}")
+    unused = [index for index in range(len(header.cells)) if index not in used]
+    currencies = {index for index in unused if CURRENCY_HEADING.match(_letters(header.cell(index)))}
+    for row, index in product(rows, unused):
+        value = row.cell(index)
+        is_other = EURO.sub("", value).strip(" ()-/.") if index in currencies else OTHER_CURRENCY.fullmatch(value)
+        if is_other and row.cells != header.cells:
+            raise Unreadable(f"Line {row.line} has the currency “{value:.40}”. {ONLY_EUROS}")
 
 
 def _letters(heading: str) -> str:

@@ -141,11 +141,52 @@ def test_a_column_of_currencies_may_name_only_euros():
         read_totals(*lines, "4.00,USD")
 
 
+@pytest.mark.parametrize("heading", ["Total (USD)", "Total in THB", "US dollar total", "TotalGBP", "Total weight"])
+def test_a_heading_that_may_name_another_currency_is_not_called_missing(heading):
+    with pytest.raises(Unreadable, match=re.escape(f"Line 1: the heading “{heading}” does not stand for a total in")):
+        read_total(f"name,{heading}", "Ada,24.90")
+
+
+def test_such_a_column_is_ignored_beside_the_amount():
+    assert read_total("Total (USD),total", "30.00,24.90") == "24.90"
+
+
+@pytest.mark.parametrize(
+    ("heading", "value"),
+    [
+        *[(each, "THB") for each in ("Currency code", "currency_code", "Order currency", "CCY", "Curr.", "Währung")],
+        *[("Currency (ISO 4217)", each) for each in ("840", "usd", "EUR/USD")],
+        *[("Unit", each) for each in ("USD", "$", "US$", "£", "Dollars")],
+    ],
+)
+def test_another_currency_is_refused_in_any_column(heading, value):
+    with pytest.raises(Unreadable, match=re.escape(f"Line 2 has the currency “{value}”")):
+        read_total(f"total,{heading}", f"24.90,{value}")
+
+
+@pytest.mark.parametrize(
+    ("heading", "value"),
+    [
+        *[("Currency code", each) for each in ("EUR", "978", "Euro (€)", "")],
+        *[("Currency rate", "1.0"), ("Current status", "paid"), ("Notes", "costs $30 elsewhere"), ("Code", "CUP")],
+    ],
+)
+def test_other_columns_that_leave_the_euros_alone_are_ignored(heading, value):
+    assert read_total(f"total,{heading}", f"24.90,{value}") == "24.90"
+
+
 ORDER_COLUMNS = {name: {name} for name in ("name", "email", "item", "total")}
 
 
 def read_below(line):
-    return list(read_rows(f"{line}\nname,email,item,total\nZoë,zoe@example.com,Cup,2".encode(), ORDER_COLUMNS))
+    text = f"{line}\nname,email,item,total\nZoë,zoe@example.com,Cup,2"
+    return list(read_rows(text.encode(), ORDER_COLUMNS, amounts=["total"]))
+
+
+def test_a_title_may_not_name_another_currency():
+    assert len(read_below("Totals in EUR")) == 1
+    with pytest.raises(Unreadable, match="Line 1 has the currency “USD”"):
+        read_below("Totals in USD")
 
 
 @pytest.mark.parametrize("line", ["Ada,ada@example.com,Cup,2", "Ada,,Cup,2", "Ada,ada@example.com"])
