@@ -11,11 +11,12 @@ from .tasks import send_receipt
 
 @admin.register(Order)
 class OrderAdmin(admin.ModelAdmin):
-    list_display = ("id", "name", "email", "item", "total", "created_at", "receipt_sent_at")
+    list_display = ("id", "name", "email", "item", "total", "created_at", "receipt_sent_at", "receipt_error")
+    list_filter = (("receipt_error", admin.EmptyFieldListFilter),)
     list_display_links = ("id", "name")
     search_fields = ("=id", "name", "email")
     search_help_text = "Search by order number, name or e-mail address."
-    readonly_fields = ("receipt_job", "receipt_sent_at", "created_at")
+    readonly_fields = ("receipt_job", "receipt_sent_at", "receipt_error", "created_at")
 
     def has_add_permission(self, request: HttpRequest) -> bool:
         return False  # Only the order form enqueues a receipt.

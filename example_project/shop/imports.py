@@ -2,11 +2,12 @@
 Views for importing orders from a CSV file, with a live progress bar.
 
 Start with `start_import`. It enqueues a job for each part of the file, so that the parts run in parallel, and one job
-that waits for all of them.
+that waits for all of them. Through that summary, `cancel` and `retry` reach the parts.
 """
 
+from itertools import batched
 from typing import Any
-from uuid import UUID, uuid4
+from uuid import UUID
 
 from django.contrib import messages
 from django.contrib.admin.views.decorators import staff_member_required
@@ -14,10 +15,12 @@ from django.contrib.auth.decorators import permission_required
 from django.db import transaction
 from django.http import HttpRequest, HttpResponse
 from django.shortcuts import get_object_or_404, redirect, render
-from django.views.decorators.http import require_GET, require_http_methods
+from django.views.decorators.http import require_GET, require_http_methods, require_POST
+
+from django_pgqueue.models import Job
 
 from .forms import ImportForm
-from .jobs import argument_of, find_job
+from .jobs import find_job
 from .models import Import
 from .tasks import import_part, summarize_import
 
@@ -45,45 +48,85 @@ def start_import(submission_key: UUID, file_name: str, rows: list[dict[str, Any]
         submission_key=submission_key, defaults={"file_name": file_name, "row_count": len(rows)}
     )
     if created:
-        rows = [row | {"uuid": uuid4()} for row in rows]
-        calls = [{"rows": rows[at : at + PART_ROWS]} for at in range(0, len(rows), PART_ROWS)]
-        started.part_ids = import_part.enqueue_many(calls)
-        started.summary_id = summarize_import.using(depends_on=started.part_ids).enqueue(started.pk).id
+        parts = batched(rows, PART_ROWS, strict=False)
+        started.part_ids = import_part.enqueue_many([[started.pk, n, list(part)] for n, part in enumerate(parts)])
+        summary = summarize_import.using(depends_on=started.part_ids, on_dependency_failure="run")
+        started.summary_id = summary.enqueue(started.pk).id
         started.save()
     return started, created
 
 
 @staff_member_required
 @permission_required("shop.add_order", raise_exception=True)
+@require_POST
+def cancel(request: HttpRequest, import_id: int) -> HttpResponse:
+    """Cancel the unfinished parts. The running ones are rolled back, and the summary reports the others."""
+    summary = _summary_of(get_object_or_404(Import, pk=import_id))
+    changed = summary.dependency_jobs().cancel(by=request.user.get_username()) if summary else None
+    if changed is not None and changed.busy:
+        messages.warning(request, "Some parts were busy and go on. Cancel the import again.")
+    elif not changed:
+        messages.info(request, "No part was left to cancel.")
+    return redirect("import", import_id)
+
+
+@staff_member_required
+@permission_required("shop.add_order", raise_exception=True)
+@require_POST
+@transaction.atomic
+def retry(request: HttpRequest, import_id: int, status: str) -> HttpResponse:
+    """Requeue the parts that have *status*, and see to it that a summary follows them."""
+    retried = get_object_or_404(Import.objects.select_for_update(), pk=import_id)
+    summary = _summary_of(retried)
+    if not (summary and summary.dependency_jobs().filter(status=status).requeue(by=request.user.get_username())):
+        messages.info(request, "No part was requeued.")
+    elif next_summary := summary.run_again():  # only if it is done
+        retried.summary_id, retried.summary = next_summary.result_id, ""
+        retried.save()
+    return redirect("import", import_id)
+
+
+def _summary_of(started: Import) -> Job | None:
+    """Return ``None`` if the job has been deleted, as it is a week after it has run."""
+    return Job.objects.filter(pk=started.summary_id).first()
+
+
+@staff_member_required
+@permission_required("shop.add_order", raise_exception=True)
 @require_GET
 def import_detail(request: HttpRequest, import_id: int) -> HttpResponse:
-    """Show the progress of an import. The page fetches itself again until the import has finished."""
+    """Show the progress of an import. The page fetches itself again until the import is complete."""
     shown = get_object_or_404(Import, pk=import_id)
     count = shown.row_count if shown.imported_count is None else shown.imported_count
-    progress = {"done": count} if shown.summary else _progress(shown)
+    progress = {"done": count} if shown.is_complete else _progress(shown)
     return render(request, "shop/import.html", {"import": shown, **progress})
 
 
-def _progress(unfinished: Import) -> dict[str, Any]:
-    """Return the template's context for an import that has no summary yet."""
-    parts = [find_job(import_part, str(part_id)) for part_id in unfinished.part_ids]
-    summary = find_job(summarize_import, unfinished.summary_id)
-    done, jobs = 0, {}
-    for before, part in zip(range(0, unfinished.row_count, PART_ROWS), parts, strict=True):
-        size = min(PART_ROWS, unfinished.row_count - before)
-        jobs[f"orders {before + 1:,} to {before + size:,}"] = part
-        if part.status == "done" and part.result:
-            done += len(argument_of(part.result))
-        elif part.status == "running" and part.result and part.result.progress:
-            done += int(part.result.progress.done)
-    jobs["the summary"] = summary
+def _progress(incomplete: Import) -> dict[str, Any]:
+    """Return the template's context for an import that isn't complete."""
+    parts = [find_job(import_part, str(part_id)) for part_id in incomplete.part_ids]
+    summary = find_job(summarize_import, incomplete.summary_id)
+    imported = dict(incomplete.imported_parts.values_list("number", "order_count"))
+    left = {number: part for number, part in enumerate(parts) if number not in imported}
+    running = [part.result.progress for part in left.values() if part.status == "running" and part.result]
+    statuses = {part.status for part in left.values()}
+    stopped = {_describe(incomplete, number): part for number, part in left.items() if part.is_stopped}
+    if summary.is_stopped and not incomplete.summary:
+        stopped["the summary"] = summary
     return {
-        "done": done,
-        "has_deleted_part": any(part.result is None for part in parts),
-        "is_running": any(job.status == "running" for job in jobs.values()),
+        "done": sum(imported.values()) + sum(int(progress.done) for progress in running if progress),
+        "statuses": statuses,
+        "has_unfinished_part": not statuses.isdisjoint({"pending", "running", "held"}),
+        # A part that is requeued in the admin gets no new summary.
+        "is_summary_outdated": incomplete.summary and incomplete.imported_count != sum(imported.values()),
+        "summary_job": summary.result,
         "part_counts": summary.result and summary.result.dependency_counts(),
-        "stopped": {name: job for name, job in jobs.items() if job.is_stopped},
+        "stopped": stopped,
     }
+
+
+def _describe(incomplete: Import, number: int) -> str:
+    return f"orders {number * PART_ROWS + 1:,} to {min((number + 1) * PART_ROWS, incomplete.row_count):,}"
 
 
 @require_GET

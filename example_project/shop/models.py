@@ -16,6 +16,9 @@ class Order(models.Model):
         max_length=64, blank=True, editable=False, help_text="The id of the job that mails the receipt."
     )
     receipt_sent_at = models.DateTimeField(null=True, editable=False)
+    receipt_error = models.CharField(
+        max_length=255, blank=True, editable=False, help_text="Set when the last attempt fails, until one succeeds."
+    )
     submission_key = models.UUIDField(null=True, unique=True, editable=False)
 
     class Meta:
@@ -33,8 +36,24 @@ class Import(models.Model):
     imported_count = models.PositiveIntegerField(null=True, blank=True, help_text="Set together with the summary.")
     part_ids = models.JSONField(default=list, help_text="The ids of the jobs that import the parts.")
     summary_id = models.CharField(max_length=64, blank=True, help_text="The id of the job that summarizes the parts.")
-    summary = models.CharField(max_length=100, blank=True, help_text="Empty until all parts are imported.")
+    summary = models.CharField(max_length=100, blank=True, help_text="Empty until all parts have ended.")
+    is_complete = models.BooleanField(default=False, help_text="Whether the summary found all parts imported.")
     submission_key = models.UUIDField(null=True, unique=True, editable=False)
 
     def __str__(self) -> str:
         return f"Import {self.pk}"
+
+
+class ImportedPart(models.Model):
+    """The record that a part has been imported. It outlasts the part's job, and any of its orders."""
+
+    source = models.ForeignKey(Import, models.CASCADE, related_name="imported_parts")
+    number = models.PositiveIntegerField()
+    order_count = models.PositiveIntegerField()
+    total = models.DecimalField(max_digits=12, decimal_places=2)
+
+    class Meta:
+        constraints = (models.UniqueConstraint(fields=["source", "number"], name="shop_part_is_imported_once"),)
+
+    def __str__(self) -> str:
+        return f"Part {self.number} of import {self.source_id}"

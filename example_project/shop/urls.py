@@ -8,4 +8,7 @@ urlpatterns = [
     path("imports/", imports.upload, name="upload"),
     path("imports/sample.csv", imports.sample, name="sample"),
     path("imports/<int:import_id>/", imports.import_detail, name="import"),
+    path("imports/<int:import_id>/cancel/", imports.cancel, name="cancel_import"),
+    path("imports/<int:import_id>/retry/", imports.retry, {"status": "failed"}, name="retry_import"),
+    path("imports/<int:import_id>/resume/", imports.retry, {"status": "cancelled"}, name="resume_import"),
 ]
