@@ -19,6 +19,11 @@ class Kind(NamedTuple):
     final_status: str = "done"  # The expected status at the end of the run.
     is_once: bool = False  # Its effect must happen exactly once.
     has_child: bool = False  # Its effect includes enqueueing one "quick" job.
+    is_requeued: bool = False  # A fault requeues its dead letters, so no job depends on one.
+
+    @property
+    def has_handler(self) -> bool:
+        return self.final_status == "failed"
 
     @property
     def has_effect(self) -> bool:
@@ -36,6 +41,10 @@ KINDS = {
         Kind("overdue_in_a_shared_thread", 0.5),
         Kind("flaky", 8),  # Fails a few times first.
         Kind("hopeless", 4, final_status="failed"),
+        Kind("hopeless_and_requeued", 3, final_status="failed", is_requeued=True),
+        Kind("hopeless_and_slow", 2, final_status="failed"),  # Often running when its worker is killed.
+        Kind("always_overdue", 1, final_status="failed"),
+        Kind("deadly", 0.2, final_status="failed"),  # Crashes its process.
         Kind("slow", 2),  # Runs longer than a lease.
         Kind("slow_in_the_loop", 1),
         Kind("overdue", 2),  # Times out on the first attempt.
@@ -55,6 +64,5 @@ KINDS = {
         # Used only by --each.
         Kind("steady", 0),
         Kind("overdue_in_sql", 0),
-        Kind("deadly", 0, final_status="failed"),
     )
 }

@@ -83,7 +83,9 @@ class Producer(threading.Thread):
         """Enqueue one job in autocommit mode and return its token."""
         tokens = self._tokens(1)
         self._ledger.record(tokens, kind, Fate.UNKNOWN)
-        self._recent.append((self._task(kind).enqueue(*tokens).id, kind))
+        result = self._task(kind).enqueue(*tokens)
+        if not KINDS[kind].is_requeued:
+            self._recent.append((result.id, kind))
         self._ledger.record(tokens, kind, Fate.COMMITTED)
         return tokens[0]
 

@@ -9,7 +9,7 @@ from django.db import connection
 
 from django_pgqueue import task
 
-from . import effects
+from . import dead_letters, effects
 from .kinds import LEASE_SECONDS, child_of
 
 LONGER_THAN_A_LEASE = LEASE_SECONDS * 1.5
@@ -44,9 +44,31 @@ def flaky(context, token):
     effects.record(context, "flaky", token)
 
 
-@task(max_attempts=3)
+@task(takes_context=True, atomic=True)
+def handler(context, token):
+    dead_letters.record_run(context)
+
+
+@task(max_attempts=3, on_dead_letter=handler)
 def hopeless(token):
     raise ExpectedError(token)
+
+
+@task(max_attempts=1, on_dead_letter=handler, atomic=True)
+def hopeless_and_requeued(token):
+    raise ExpectedError(token)
+
+
+@task(max_attempts=1, on_dead_letter=handler)
+def hopeless_and_slow(token):
+    time.sleep(LONGER_THAN_A_LEASE)
+    raise ExpectedError(token)
+
+
+@task(max_attempts=1, on_dead_letter=handler, timeout=1)
+def always_overdue(token):
+    while True:
+        time.sleep(0.01)
 
 
 @task(takes_context=True)
@@ -96,7 +118,7 @@ def overdue_in_sql(context, token):
     effects.record(context, "overdue_in_sql", token)
 
 
-@task(max_attempts=2)
+@task(max_attempts=2, on_dead_letter=handler)
 def deadly(token):
     ctypes.string_at(0)  # Crashes this thread immediately; a signal from kill() could arrive after the task returns.
 

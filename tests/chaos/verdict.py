@@ -4,11 +4,13 @@ from collections import Counter, defaultdict
 from collections.abc import Collection
 from typing import Any
 
+from . import dead_letters
 from .kinds import KINDS, Kind, child_of
 from .producers import Fate, Ledger
 from .server import Server
 
-JOBS_SQL = "SELECT id, args->>0, status, attempts FROM django_pgqueue_job ORDER BY id"
+# A handler's job has the token of its dead letter, and is checked in `dead_letters`.
+JOBS_SQL = "SELECT id, args->>0, status, attempts FROM django_pgqueue_job WHERE dead_letter IS NULL ORDER BY id"
 EFFECTS_SQL = "SELECT token, job_id, claimed_at FROM chaos_effect"
 ONCE_EFFECTS_SQL = "SELECT token FROM chaos_once"
 EARLY_SQL = """
@@ -22,7 +24,7 @@ DEPENDENTS_SQL = "SELECT count(DISTINCT job_id) FROM django_pgqueue_jobdependenc
 # If a trigger rejects a job's outcome and then accepts its failure, the job is a dead letter that says so.
 REFUSED_SQL = """
 SELECT args->>0 FROM django_pgqueue_job
- WHERE id = ANY(%s::bigint[]) AND status = 'failed'
+ WHERE id = ANY(%s::bigint[]) AND status = 'failed' AND dead_letter IS NULL
    AND starts_with(last_error, 'UnstorableResult: The database refused')
 """
 FINISHED = ("done", "failed", "cancelled")
@@ -34,6 +36,7 @@ MUST_BE_ZERO = (
     "rolled_back_effects",
     "atomic_doubled",
     "claims_run_twice",
+    "wrong_handlers",
     "workers_lost",
 )
 SHOWN = 10  # Examples shown for each kind of violation.
@@ -72,6 +75,8 @@ class Verdict:
                 self._add_violation("claims_run_twice", token, f"the claim of {claimed_at} ran {count} times")
         for token, dependency in server.fetch(EARLY_SQL):
             self._add_violation("started_early", token, f"started before job {dependency} had finished")
+        handlers = dead_letters.examine(server, rejected_ids)
+        self.violations["wrong_handlers"] += handlers.violations
         statuses = Counter(status for jobs in self._jobs.values() for _, status, _ in jobs)
         doubled = [token for token in enqueued if self._effects[token] > 1]
         self.numbers: dict[str, Any] = {
@@ -84,6 +89,8 @@ class Verdict:
             "effects": self._effects.total(),
             "doubled": len(doubled),
             "refused_outcomes": len(self._refused),
+            "dead_letters": handlers.causes,
+            "handlers": handlers.statuses,
             **{name: len(self.violations[name]) for name in MUST_BE_ZERO},
         }
 
