@@ -13,9 +13,9 @@ from datetime import UTC, datetime, tzinfo
 from typing import Any
 from zoneinfo import ZoneInfo
 
+from django.tasks.base import Task
 from django.utils import timezone, translation
 
-from .compat import Task
 from .core.context import Context
 from .core.parsing import parse_time_zone
 

@@ -5,8 +5,8 @@ import logging
 from contextlib import suppress
 
 from django.db import connections
+from django.tasks.base import Task
 
-from django_pgqueue.compat import Task
 from django_pgqueue.core.dead_letter_handlers import DeadLetter, stored_handler
 from django_pgqueue.core.jsonb import dump_jsonb
 from django_pgqueue.core.outcomes import UNAVAILABLE_SECONDS, Cancelled, ClaimedJob, ErrorRecord, Outcome, Released

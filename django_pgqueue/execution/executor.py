@@ -4,8 +4,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
 from asgiref.sync import async_to_sync
+from django.tasks.base import Task
 
-from django_pgqueue.compat import Task
 from django_pgqueue.core.job_result import Progress
 from django_pgqueue.core.outcomes import Outcome, Succeeded
 from django_pgqueue.exceptions import Interruption

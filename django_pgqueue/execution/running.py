@@ -13,7 +13,9 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, NamedTuple
 
-from django_pgqueue.compat import Task, TaskResult
+from django.tasks import TaskResult
+from django.tasks.base import Task
+
 from django_pgqueue.core.backoff import Backoff
 from django_pgqueue.core.context import Context, JobChanges
 from django_pgqueue.core.dead_letter_handlers import DeadLetter

@@ -3,9 +3,9 @@
 import logging
 
 from django.dispatch import Signal
+from django.tasks import TaskResult, task_backends
 from django.utils.module_loading import import_string
 
-from django_pgqueue.compat import TaskResult, task_backends
 from django_pgqueue.core.errors import is_keyboard_interrupt, sanitize_exception
 from django_pgqueue.core.outcomes import ErrorRecord
 from django_pgqueue.core.result_ids import without_token

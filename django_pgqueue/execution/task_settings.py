@@ -5,8 +5,8 @@ from inspect import iscoroutinefunction
 
 from django.core.signals import setting_changed
 from django.dispatch import receiver
+from django.tasks.base import Task
 
-from django_pgqueue.compat import Task
 from django_pgqueue.core.backends import ConfiguredBackend, our_backends
 from django_pgqueue.core.task_options import effective_timeout, options_of
 

@@ -12,8 +12,8 @@ from inspect import iscoroutine
 from typing import Any
 
 import psycopg
+from django.tasks.base import Task
 
-from django_pgqueue.compat import Task
 from django_pgqueue.core import outcomes, serialization
 from django_pgqueue.core.backoff import Backoff
 from django_pgqueue.core.errors import exception_chain, group_members, is_keyboard_interrupt, sanitize_exception

@@ -15,8 +15,8 @@ from urllib.parse import quote, urlsplit
 from django.core.exceptions import ImproperlyConfigured
 from django.core.signals import setting_changed
 from django.dispatch import receiver
+from django.tasks import task_backends
 
-from django_pgqueue.compat import task_backends
 from django_pgqueue.core.conf import Options
 from django_pgqueue.exceptions import Unavailable
 from django_pgqueue.execution import tracing

@@ -8,9 +8,9 @@ from contextlib import contextmanager
 import psycopg
 from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
+from django.tasks.base import Task
 
 from django_pgqueue.backend import PgQueueBackend
-from django_pgqueue.compat import Task
 from django_pgqueue.core.system import wait_until_ready
 from django_pgqueue.db import running
 from django_pgqueue.db.base import ERRORS, is_read_only, run_unwrapped, sqlstate_of

@@ -7,9 +7,9 @@ from unittest import mock
 
 import pytest
 from asgiref.sync import async_to_sync
+from django.tasks.base import Task as DjangoTask
 
 from django_pgqueue import Quota, aonce, once
-from django_pgqueue.compat import Task as DjangoTask
 from tests.support.app.tasks import add
 from tests.support.documents import ROOT
 

@@ -18,7 +18,7 @@ from django.db import connection, transaction
 from django.db.backends.signals import connection_created
 
 from django_pgqueue import JobKeyHeld, publish
-from django_pgqueue.compat import task_enqueued
+from django.tasks.signals import task_enqueued
 
 sessions = []
 connection_created.connect(lambda connection, **signal: sessions.append(connection.connection), weak=False)

@@ -3,9 +3,10 @@
 import logging
 
 import pytest
+from django.tasks.exceptions import InvalidTask
+from django.tasks.signals import task_finished
 
 from django_pgqueue import Cancel, task
-from django_pgqueue.compat import InvalidTask, task_finished
 from django_pgqueue.core.outcomes import Cancelled, ErrorRecord, Released, Retried, outcome_for_error
 from django_pgqueue.exceptions import Interrupted, TaskTimeout
 from django_pgqueue.models import Job

@@ -2,10 +2,10 @@
 
 import pytest
 from django.core.management import call_command
+from django.tasks.exceptions import InvalidTask
 from django.utils import timezone
 
 from django_pgqueue import task
-from django_pgqueue.compat import InvalidTask
 from django_pgqueue.models import Job
 from django_pgqueue.monitoring.doctor import examine_tasks
 from django_pgqueue.testing import run_jobs

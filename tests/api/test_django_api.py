@@ -11,9 +11,9 @@ import pytest
 from asgiref.sync import async_to_sync
 from django.db import transaction
 from django.tasks import task as django_task
+from django.tasks.base import Task as DjangoTask
 
 from django_pgqueue import task
-from django_pgqueue.compat import Task as DjangoTask
 from django_pgqueue.models import Job
 from django_pgqueue.tasks import InvalidTaskOption
 from django_pgqueue.testing import run_jobs

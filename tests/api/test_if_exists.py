@@ -5,10 +5,10 @@ from datetime import timedelta
 
 import pytest
 from django.db import connection, transaction
+from django.tasks.exceptions import InvalidTask
 from django.utils import timezone
 
 from django_pgqueue import task
-from django_pgqueue.compat import InvalidTask
 from django_pgqueue.core.outcomes import ErrorRecord, Retried
 from django_pgqueue.exceptions import JobKeyHeld
 from django_pgqueue.models import Job

@@ -2,10 +2,11 @@
 
 import pytest
 from django.db import connection, transaction
+from django.tasks.exceptions import InvalidTask
+from django.tasks.signals import task_enqueued
 from django.test.utils import CaptureQueriesContext
 
 from django_pgqueue.backend import PgQueueBackend
-from django_pgqueue.compat import InvalidTask, task_enqueued
 from django_pgqueue.core.outcomes import ErrorRecord, Failed, Succeeded
 from django_pgqueue.db import enqueue as enqueueing
 from django_pgqueue.models import Job

@@ -9,12 +9,12 @@ from unittest import mock
 import pytest
 from django.contrib.auth.models import Group, update_last_login
 from django.core.mail import send_mail
+from django.tasks.base import Task as FrameworkTask
+from django.tasks.exceptions import InvalidTask
 from django.views.decorators.debug import sensitive_variables
 
 import django_pgqueue
 from django_pgqueue import registry, schedules
-from django_pgqueue.compat import InvalidTask
-from django_pgqueue.compat import Task as FrameworkTask
 from django_pgqueue.exceptions import TaskTimeout
 from django_pgqueue.testing import run_jobs
 from django_pgqueue.worker.child.startup.schedule_sync import read_schedules

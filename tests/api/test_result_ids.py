@@ -5,9 +5,10 @@ from io import StringIO
 
 import pytest
 from django.core.management import call_command
+from django.tasks import task_backends
+from django.tasks.exceptions import TaskResultDoesNotExist
 
 from django_pgqueue import publish
-from django_pgqueue.compat import TaskResultDoesNotExist, task_backends
 from django_pgqueue.core import result_ids
 from django_pgqueue.models import Job, JobAttempt, Schedule
 from django_pgqueue.testing import advance_time, run_jobs

@@ -6,9 +6,9 @@ from uuid import UUID
 from zoneinfo import ZoneInfo
 
 import pytest
+from django.tasks.exceptions import InvalidTask
 
 from django_pgqueue import registry, schedules, task
-from django_pgqueue.compat import InvalidTask
 from django_pgqueue.core.annotations import with_annotated_types
 from django_pgqueue.core.keys import resolve_keys
 from django_pgqueue.models import Job, Schedule, ScheduleProgress

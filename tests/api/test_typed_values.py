@@ -11,10 +11,11 @@ from zoneinfo import ZoneInfo
 import pytest
 from django.core.files.base import ContentFile
 from django.core.files.uploadedfile import SimpleUploadedFile
+from django.tasks.backends.dummy import DummyBackend
+from django.tasks.backends.immediate import ImmediateBackend
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from django_pgqueue.compat import DummyBackend, ImmediateBackend
 from django_pgqueue.core import serialization, typed_values
 from django_pgqueue.core.annotations import with_annotated_types
 from django_pgqueue.core.parsing import parse_json

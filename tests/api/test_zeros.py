@@ -17,10 +17,10 @@ import pytest
 from django import forms
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import CommandError, call_command
+from django.tasks.exceptions import InvalidTask
 from django.utils import timezone
 
 from django_pgqueue import Task, schedule, schedules, task
-from django_pgqueue.compat import InvalidTask
 from django_pgqueue.core.conf import Options
 from django_pgqueue.management.commands import pgqueue_health, runworker
 from django_pgqueue.models import Effect, Job, Schedule

@@ -5,8 +5,8 @@ import json
 import pytest
 from django.core.management import CommandError, call_command
 from django.db import connection
+from django.tasks.backends.immediate import ImmediateBackend
 
-from django_pgqueue.compat import ImmediateBackend
 from django_pgqueue.models import Job, Schedule
 from django_pgqueue.testing import run_jobs
 from tests.support.app.tasks import nothing

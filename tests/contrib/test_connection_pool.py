@@ -6,9 +6,9 @@ from contextlib import closing
 import pytest
 from celery import group
 from django.db import DatabaseError, connections, transaction
+from django.tasks import task_backends
 
 from django_pgqueue import sources
-from django_pgqueue.compat import task_backends
 from django_pgqueue.contrib.celery import outside_transaction
 from django_pgqueue.models import Job
 from django_pgqueue.testing import run_jobs

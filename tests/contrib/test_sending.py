@@ -11,13 +11,14 @@ from asgiref.sync import async_to_sync, sync_to_async
 from celery import chord, group
 from django.core.exceptions import ImproperlyConfigured
 from django.db import DatabaseError, connection, connections, transaction
+from django.tasks import task_backends
+from django.tasks.exceptions import InvalidTask, TaskResultDoesNotExist
 from django.utils import translation
 from kombu import Exchange, Queue
 from kombu.common import Broadcast
 from kombu.exceptions import ContentDisallowed
 
 from django_pgqueue import registry, sources
-from django_pgqueue.compat import InvalidTask, TaskResultDoesNotExist, task_backends
 from django_pgqueue.contrib.celery import outside_transaction
 from django_pgqueue.contrib.celery.messages import JSON, Message
 from django_pgqueue.models import Job

@@ -6,10 +6,10 @@ from fractions import Fraction
 from zoneinfo import ZoneInfo
 
 import pytest
+from django.tasks.exceptions import InvalidTask
 from django.utils import timezone
 
 from django_pgqueue import Snooze, task
-from django_pgqueue.compat import InvalidTask
 from django_pgqueue.core.backoff import (
     JITTER,
     LONGEST_DELAY_SECONDS,

@@ -7,8 +7,8 @@ from decimal import Decimal
 import pytest
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import CommandError, call_command
+from django.tasks import task_backends
 
-from django_pgqueue.compat import task_backends
 from django_pgqueue.core.backoff import default_delay
 from django_pgqueue.core.conf import Options, Reuse, problems, shared_notify_mode
 from django_pgqueue.models import Job

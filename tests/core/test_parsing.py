@@ -8,9 +8,9 @@ from fractions import Fraction
 from zoneinfo import ZoneInfo
 
 import pytest
+from django.tasks.exceptions import InvalidTask
 
 from django_pgqueue import Quota, task
-from django_pgqueue.compat import InvalidTask
 from django_pgqueue.core.parsing import (
     MEGABYTE,
     did_you_mean,

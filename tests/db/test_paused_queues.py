@@ -3,8 +3,8 @@
 import pytest
 from django.core.management import CommandError, call_command
 from django.db import connection
+from django.tasks import task_backends
 
-from django_pgqueue.compat import task_backends
 from django_pgqueue.db.controls import paused_queues
 from django_pgqueue.models import Job, Pause
 from django_pgqueue.monitoring import health

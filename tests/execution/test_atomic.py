@@ -5,9 +5,10 @@ from functools import partial
 
 import pytest
 from django.db import IntegrityError, connection, connections, transaction
+from django.tasks import TaskResultStatus
+from django.tasks.exceptions import InvalidTask
 
 from django_pgqueue import Fail, Retry, Snooze, task
-from django_pgqueue.compat import InvalidTask, TaskResultStatus
 from django_pgqueue.core.outcomes import ErrorRecord, Failed, Released, Retried, Succeeded
 from django_pgqueue.exceptions import ClaimLost, TransactionEnded
 from django_pgqueue.execution import attempt

@@ -7,9 +7,10 @@ import pytest
 from asgiref.sync import sync_to_async
 from django.db import connection, connections, transaction
 from django.db.backends.signals import connection_created
+from django.tasks.exceptions import InvalidTask
+from django.tasks.signals import task_started
 
 from django_pgqueue import once, task
-from django_pgqueue.compat import InvalidTask, task_started
 from django_pgqueue.core.conf import Reuse
 from django_pgqueue.core.outcomes import Succeeded
 from django_pgqueue.exceptions import TaskTimeout

@@ -6,9 +6,9 @@ import pickle
 
 import pytest
 from django.contrib.auth.models import Permission, User
+from django.tasks.base import TaskError as DjangoTaskError
+from django.tasks.signals import task_finished
 
-from django_pgqueue.compat import TaskError as DjangoTaskError
-from django_pgqueue.compat import task_finished
 from django_pgqueue.execution import results
 from django_pgqueue.execution.results import TaskError
 from django_pgqueue.testing import run_jobs

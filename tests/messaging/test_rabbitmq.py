@@ -7,9 +7,9 @@ from contextlib import contextmanager
 
 import pytest
 from django.db import transaction
+from django.tasks import task_backends
 
 from django_pgqueue import Unavailable, publish
-from django_pgqueue.compat import task_backends
 from django_pgqueue.exceptions import MessageRefused, Unroutable
 from django_pgqueue.messaging import broker
 from django_pgqueue.models import Job, JobAttempt, Pause

@@ -5,9 +5,9 @@ from contextlib import suppress
 from django.contrib.auth.models import Group, Permission
 from django.db import DatabaseError, IntegrityError, close_old_connections, connection, transaction
 from django.db.transaction import TransactionManagementError
+from django.tasks import TaskResultStatus
 from django.test import TestCase, TransactionTestCase
 
-from django_pgqueue.compat import TaskResultStatus
 from django_pgqueue.exceptions import TransactionLeftOpen
 from django_pgqueue.testing import arun_jobs, run_jobs
 from tests.support.app import tasks

@@ -4,9 +4,9 @@ from datetime import timedelta
 
 import pytest
 from django.core.management import CommandError, call_command
+from django.tasks.exceptions import InvalidTask
 
 from django_pgqueue import task
-from django_pgqueue.compat import InvalidTask
 from django_pgqueue.models import Job, Schedule
 from tests.support.app.tasks import import_orders, send_one_receipt, update_search
 from tests.support.helpers import row

@@ -1,9 +1,9 @@
 from django.conf import settings
 from django.db import connection
 from django.dispatch import receiver
+from django.tasks.signals import task_finished, task_started
 
 from django_pgqueue import once, task
-from django_pgqueue.compat import task_finished, task_started
 from tests.support.app.models import Mark
 
 

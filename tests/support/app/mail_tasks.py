@@ -5,9 +5,9 @@ from concurrent.futures import ThreadPoolExecutor
 
 from django.core import mail
 from django.db import connection, transaction
+from django.tasks.signals import task_enqueued
 
 from django_pgqueue import once, task
-from django_pgqueue.compat import task_enqueued
 from django_pgqueue.contrib.mail import EmailBackend
 
 

@@ -5,9 +5,9 @@ import threading
 from types import SimpleNamespace
 
 import pytest
+from django.tasks.signals import task_finished
 from django.utils import translation
 
-from django_pgqueue.compat import task_finished
 from django_pgqueue.execution import reporting
 from django_pgqueue.models import Job
 from django_pgqueue.worker import threads

@@ -10,10 +10,10 @@ from typing import NamedTuple
 import pytest
 from asgiref.sync import sync_to_async
 from django.core.cache import caches
+from django.tasks.signals import task_started
 from django.utils import translation
 
 from django_pgqueue import Cancel, Fail, Retry, Snooze
-from django_pgqueue.compat import task_started
 from django_pgqueue.core.outcomes import Cancelled, Failed, Released, Retried, Snoozed, Succeeded
 from django_pgqueue.exceptions import ClaimLost, Interrupted, TaskCancelled, TaskTimeout
 from django_pgqueue.execution.atomic import LateCommit

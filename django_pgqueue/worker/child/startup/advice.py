@@ -3,7 +3,10 @@
 import logging
 import sys
 
-from django_pgqueue.compat import has_sync_receivers, task_backends, task_started
+from django.tasks import task_backends
+from django.tasks.signals import task_started
+
+from django_pgqueue.compat import has_sync_receivers
 from django_pgqueue.core.conf import Options
 from django_pgqueue.execution import middleware
 from django_pgqueue.worker import system

@@ -9,12 +9,12 @@ from django.conf import settings
 from django.core.cache import cache
 from django.db import connection
 from django.dispatch import receiver
+from django.tasks.signals import task_finished
 from django.urls import get_script_prefix, set_script_prefix
 from django.utils import timezone, translation
 
 import django_pgqueue
 from django_pgqueue import task
-from django_pgqueue.compat import task_finished
 
 from .apps import local, region
 
