@@ -23,8 +23,7 @@ from .messaging.publishing import apublish, publish
 from .quotas import Quota
 from .schedules import schedule
 from .tasks import Context, JobResult, Progress, Task, task
-
-__version__ = "0.23.0.dev0"
+from .version import __version__ as __version__
 
 __all__ = [
     "Cancel",

@@ -34,13 +34,13 @@ jobs:
           # Another project's pre-release must not block a change, so only weekly and manual runs include them.
           - stage: ${{ (github.event_name == 'push' || github.event_name == 'pull_request') && 'prerelease' || '' }}
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0 # The upgrade tests read the releases from the history.
           persist-credentials: false
       - name: Let Git read a checkout that another user owns
         run: git config --system --add safe.directory "$GITHUB_WORKSPACE"
-      - uses: actions/setup-node@v6
+      - uses: actions/setup-node@v7
         with:
           node-version: 26
       - run: .ci/run ${{ matrix.stage }}
@@ -51,10 +51,10 @@ jobs:
     runs-on: macos-latest
     timeout-minutes: 20
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
-      - uses: actions/setup-python@v6
+      - uses: actions/setup-python@v7
         with:
           python-version: "3.15"
       - run: make demo
@@ -69,10 +69,10 @@ jobs:
       PGUSER: postgres
       PGPASSWORD: root
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
-      - uses: actions/setup-python@v6
+      - uses: actions/setup-python@v7
         with:
           python-version: "3.15"
       - run: Get-Service postgresql* | Set-Service -StartupType Manual -PassThru | Start-Service

@@ -74,7 +74,7 @@ def format_quantile(seconds: float | None) -> str:
     """Return a result of `Histogram.quantile` without rounding it: "< 1 ms", "35 ms", "2.5 min". ``None`` gives ""."""
     if seconds is None:
         return ""
-    if seconds == math.inf:  # earlier releases had no bucket above four hours
+    if seconds == math.inf:  # old rows have no bucket above four hours
         return f"> {format_quantile(4 * HOUR)}"
     if seconds < 1:
         text, count = gettext("%(count)s ms"), seconds * 1_000

@@ -1,6 +1,6 @@
 -- Keep a job blocked until its dependencies have finished, and request checks of them. See db/dependencies/.
 --
--- These are triggers so that they also cover earlier releases, restores and handwritten SQL.
+-- These are triggers so that they also cover restores and handwritten SQL.
 
 CREATE OR REPLACE FUNCTION pgqueue_dependencies_added() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER
 SET enable_seqscan = off
@@ -43,7 +43,7 @@ BEGIN
     RETURN NULL;
 END $$;
 
--- Foreign keys would make the pruning and discarding of earlier releases fail.
+-- Foreign keys would make a plain DELETE of a job fail.
 CREATE OR REPLACE FUNCTION pgqueue_jobs_deleted() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER
 SET enable_seqscan = off
 AS $$

@@ -1,7 +1,7 @@
 -- Request an admission check whenever a job in a concurrency group (the lane column) changes, in the same transaction.
 -- See db/limits/admission.py.
 --
--- This is a trigger so that it also covers earlier releases, restores and handwritten SQL. It never admits a job.
+-- This is a trigger so that it also covers restores and handwritten SQL. It never admits a job.
 
 -- Request a check of a group at a given time. A check for a job that joins the group carries the job's position, which
 -- resets the group's cursor. A check without a position means that the group may have gained capacity.

@@ -10,7 +10,6 @@ from django_pgqueue.testing import run_jobs
 from tests.support.admin_pages import OVERVIEW, messages_of, text_of
 from tests.support.app.keyed_tasks import ordered
 from tests.support.documents import DOCS, blocks
-from tests.support.jobs import insert
 from tests.support.monitoring import problems
 from tests.support.rows import ago
 from tests.support.schedules import RARELY, RARELY_SECONDS, SchedulingWorker, make_schedule, make_tick
@@ -152,12 +151,3 @@ def test_a_schedule_that_another_project_serves_is_not_reported():
     ScheduleProgress.objects.create(schedule=make_schedule(backend="other"), planned_for=ago(0))
 
     assert problems("failing_schedule") == []
-
-
-def test_doctor_reports_a_job_without_a_queue(pgqueue):
-    insert(queue_name="")
-    assert "Job.objects.filter(queue_name='').cancel()" in pgqueue("doctor", code=1)
-
-    Job.objects.filter(queue_name="").cancel()
-
-    assert "without a queue" not in pgqueue("doctor", code=None)

@@ -1,4 +1,4 @@
-"""The names of workers, owners and sessions keep the text of 0.16.0, and can be parsed whatever the host is called."""
+"""The names of workers, owners and sessions keep the last release's text, and can be parsed with any host name."""
 
 from typing import get_args
 from unittest import mock

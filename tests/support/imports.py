@@ -21,7 +21,7 @@ LAYERS = [
     ("db",),
     ("registry", "schedule_search", "schedules", "tasks"),
     ("core", "functions", "query_caches"),
-    ("compat", "exceptions", "signals", "sql"),
+    ("compat", "exceptions", "signals", "sql", "version"),
 ]
 
 

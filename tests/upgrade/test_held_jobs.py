@@ -20,7 +20,6 @@ def move(customer, address):
 MOVE = "from parcels.tasks import move; move.enqueue({0!r}, 'old'); move.enqueue({0!r}, 'new')"
 JOBS = "SELECT status FROM django_pgqueue_job ORDER BY id"
 FINISHED = "SELECT args ->> 1 FROM django_pgqueue_job WHERE args ->> 0 = %s AND status = 'done' ORDER BY finished_at"
-STOPS = "SELECT count(*) FROM django_pgqueue_lanecall WHERE due_at > now() + interval '1 day'"
 
 
 def work(site):
@@ -28,8 +27,7 @@ def work(site):
     return [status for (status,) in sql(site.database, JOBS)]
 
 
-@pytest.mark.parametrize("is_reversed", [False, True])
-def test_workers_of_0_20_0_strand_no_order_before_or_after_the_migration(site, is_reversed):
+def test_a_job_that_0_20_0_has_held_runs_and_strands_no_order(site):
     with (site.folder / "parcels/tasks.py").open("a") as tasks:
         tasks.write(TASKS)
     site.install("0.20.0")
@@ -39,17 +37,10 @@ def test_workers_of_0_20_0_strand_no_order_before_or_after_the_migration(site, i
 
     site.install()
     site.migrate()
-    site.install("0.20.0")
     site.shell(f"{MOVE.format('bob')}; move.enqueue('ann', 'newest')")
     assert work(site) == ["held", "done", "held", "blocked", "done"]
-
-    if is_reversed:
-        site.install()
-        site.python("-m", "django", "migrate", "django_pgqueue", "0047")
-        site.install("0.20.0")
-        assert sql(site.database, STOPS) == [(0,)]
-        assert work(site) == ["held", "done", "held", "done", "done"]
     (site.folder / "up").touch()
     site.python("-m", "django", "pgqueue", "effects", "--holding", "--not-happened")
+
     assert work(site) == ["done"] * 5
-    assert sql(site.database, FINISHED, ["bob"]) == ([("new",), ("old",)] if is_reversed else [("old",), ("new",)])
+    assert sql(site.database, FINISHED, ["bob"]) == [("old",), ("new",)]

@@ -12,13 +12,12 @@ from django_pgqueue.db.ddl import schema
 from tests.support.catalog import definitions
 from tests.support.helpers import run_sql
 
-# Only the last release still expects pgqueue_needed_jobs(); see test_unused_function.py.
 DROPS_SQL = """
 SELECT format('DROP VIEW %I', viewname) FROM pg_views WHERE schemaname = 'public' AND viewname ~ 'pgqueue'
 UNION ALL
 SELECT format('DROP FUNCTION %s CASCADE', oid::regprocedure)
   FROM pg_proc
- WHERE pronamespace = 'public'::regnamespace AND proname ~ '^pgqueue_(?!celery|needed_jobs)'
+ WHERE pronamespace = 'public'::regnamespace AND proname ~ '^pgqueue_(?!celery)'
 """
 
 

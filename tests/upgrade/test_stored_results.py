@@ -8,7 +8,7 @@ pytestmark = pytest.mark.history
 
 PRELUDE = """
 import json
-from django_pgqueue.compat import TaskResultDoesNotExist
+from django.tasks.exceptions import TaskResultDoesNotExist
 from django_pgqueue.models import Job
 from parcels.tasks import label
 
@@ -38,29 +38,11 @@ def test_stored_ids_and_their_keys_and_effects_survive_the_upgrade(site, evaluat
     waiting = evaluate(ENQUEUE)
     site.install()
     site.migrate()
-    site.install("0.19.0")  # A web process that hasn't been restarted yet.
-    late = evaluate(ENQUEUE)
-
-    site.install()
     *new, keyed = evaluate(f"Job.objects.get(pk={failed}).edit_and_requeue(kwargs={{}}) and {ENQUEUE}")
     run_worker(site)
 
-    assert keyed == late[-1] == waiting[-1]
-    ids = [failed, *done, *waiting, *late[:-1], *new]
+    assert keyed == waiting[-1]
+    ids = [failed, *done, *waiting, *new]
     guesses = [each.partition("-")[0] for each in new]
     assert evaluate(f"[read(each) for each in {ids + guesses}]") == [*map(str, ids), None, None]
     assert sorted((site.folder / "parcels/scanned").read_text().split()) == sorted(map(str, ids))
-
-
-def test_after_a_rollback_the_jobs_run_under_their_job_ids(site, evaluate):
-    site.install()
-    site.migrate()
-    ids = evaluate(ENQUEUE)
-    numbers = [each.partition("-")[0] for each in ids]
-
-    site.install("0.19.0")
-    run_worker(site)
-
-    assert evaluate(f"[read(each) for each in {numbers + ids}]") == [*numbers, None, None, None]
-    site.install()
-    assert evaluate(f"[read(each) for each in {ids}]") == numbers

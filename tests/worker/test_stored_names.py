@@ -1,4 +1,4 @@
-"""Workers of different releases read each other's names, so the text must stay as 0.16.0 stores it."""
+"""Workers of different releases read each other's names, so the text must stay as the last release stores it."""
 
 import os
 import re

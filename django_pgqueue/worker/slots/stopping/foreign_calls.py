@@ -25,7 +25,6 @@ from .calls import OffloadedCall, is_in_query
 
 # What identifies a call in a pool: its future in a ``ThreadPoolExecutor``, or its context in anyio.
 Work = Future[Any] | Context | None
-ANYIO_RUNNERS = ("WorkerThread.run", "WorkerThread._run_job")  # Which one has the context depends on the version.
 
 
 class ForeignCall(OffloadedCall):
@@ -78,12 +77,12 @@ def find_calls(resources: ResourceOwner, awaited: Collection[object]) -> Iterato
 
 def work_of(thread: threading.Thread) -> Work:
     """Return the outermost call of a pool that *thread* is running."""
-    work, name = None, ""
+    work = None
     for frame in frames_of(thread):
-        callee, name = name, frame.f_code.co_qualname
+        name = frame.f_code.co_qualname
         if name == "_WorkItem.run":
             work = getattr(frame.f_locals.get("self"), "future", None)
-        elif name in ANYIO_RUNNERS and callee != "Queue.get":  # Older versions of anyio keep the context while idle.
+        elif name == "WorkerThread._run_job":  # anyio
             work = frame.f_locals.get("context", work)
     return work if isinstance(work, Future | Context) else None
 

@@ -2,8 +2,6 @@
 
 import pytest
 
-from django_pgqueue.monitoring.doctor import examine
-from tests.support.helpers import run_sql
 from tests.support.releases import LAST_RELEASE
 
 MISSING = """
@@ -21,9 +19,3 @@ def test_the_last_release_misses_nothing_in_the_new_schema(site):
     site.install(LAST_RELEASE)
 
     assert site.shell(MISSING) == ""
-
-
-def test_this_release_does_not_expect_the_unused_function(db):
-    run_sql("DROP FUNCTION pgqueue_needed_jobs")
-
-    assert "missing_trigger" not in {problem.kind for problem in examine("default")}
