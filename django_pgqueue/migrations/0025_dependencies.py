@@ -116,6 +116,7 @@ class Migration(QueueMigration):
                 [
                     sql.read("superseded/dependency_requests_0"),
                     sql.read("superseded/needed_jobs_1"),
+                    sql.read("superseded/deleted_jobs_0"),
                     sql.read("dependencies_1"),
                 ],
                 [UNDO_SQL],

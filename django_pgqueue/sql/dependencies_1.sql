@@ -1,6 +1,6 @@
 -- Keep a job blocked until its dependencies have finished, and request checks of them. See db/dependencies/.
 --
--- These are triggers so that they also cover restores and handwritten SQL.
+-- These are triggers so that they also cover earlier releases, restores and handwritten SQL.
 
 CREATE OR REPLACE FUNCTION pgqueue_dependencies_added() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER
 SET enable_seqscan = off
@@ -43,26 +43,6 @@ BEGIN
     RETURN NULL;
 END $$;
 
--- Foreign keys would make a plain DELETE of a job fail.
-CREATE OR REPLACE FUNCTION pgqueue_jobs_deleted() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER
-SET enable_seqscan = off
-AS $$
-BEGIN
-    DELETE FROM django_pgqueue_jobdependency
-     WHERE job_id = ANY(ARRAY(SELECT id FROM deleted WHERE on_dependency_failure IS NOT NULL));
-    UPDATE django_pgqueue_jobdependency
-       SET had_succeeded = true
-     WHERE depends_on_id = ANY(ARRAY(SELECT id FROM deleted WHERE status = 'done'));
-    INSERT INTO django_pgqueue_dependencycheck (kind, job_id)
-    SELECT DISTINCT 'dependents', depends_on_id
-      FROM django_pgqueue_jobdependency
-     WHERE depends_on_id = ANY(ARRAY(SELECT id FROM deleted WHERE finished_at IS NULL));
-    IF FOUND THEN
-        PERFORM pgqueue_request_dependency_checks(NULL);
-    END IF;
-    RETURN NULL;
-END $$;
-
 CREATE OR REPLACE TRIGGER pgqueue_dependencies_added AFTER INSERT ON django_pgqueue_jobdependency
     REFERENCING NEW TABLE AS added EXECUTE FUNCTION pgqueue_dependencies_added();
 
@@ -79,8 +59,7 @@ REVOKE EXECUTE ON FUNCTION pgqueue_dependencies_added(), pgqueue_dependency_chan
 DO $$ BEGIN
     EXECUTE format(
         'ALTER FUNCTION pgqueue_dependencies_added() SET search_path = %1$s, pg_temp;
-         ALTER FUNCTION pgqueue_dependency_changed() SET search_path = %1$s, pg_temp;
-         ALTER FUNCTION pgqueue_jobs_deleted() SET search_path = %1$s, pg_temp',
+         ALTER FUNCTION pgqueue_dependency_changed() SET search_path = %1$s, pg_temp',
         (SELECT relnamespace::regnamespace FROM pg_class WHERE oid = 'django_pgqueue_job'::regclass)
     );
 END $$;

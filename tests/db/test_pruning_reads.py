@@ -84,6 +84,7 @@ def with_plans_from_when_the_tables_were_small(prune):
 
 
 @pytest.mark.system
+@pytest.mark.versions
 @pytest.mark.parametrize(
     "mislead", [without_statistics, after_an_earlier_batch_was_deleted, with_plans_from_when_the_tables_were_small]
 )
