@@ -43,7 +43,7 @@ class DeadLetter(NamedTuple):
         with suppress(ValueError, RecursionError):
             stored = json.loads(text or "null")
             if isinstance(stored, dict) and type(stored.get("job_id")) is int:
-                defaults = {"task_path": "", "metadata": {}}
+                defaults: dict[str, Any] = {"task_path": "", "metadata": {}}
                 return cls(**defaults | {name: stored[name] for name in cls._fields if name in stored})
         return None
 

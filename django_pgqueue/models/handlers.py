@@ -24,6 +24,5 @@ def dead_letter_id(job: Job) -> int | None:
 
 def is_handler_refused(job: Job) -> bool:
     """Return whether the job of the handler still waits for the database to accept it."""
-    return (
-        DeferredCall.objects.using(database_of(job)).filter(task_path=job.task_path, job_id=job.handler_job_id).exists()
-    )
+    calls = DeferredCall.objects.using(database_of(job)).filter(task_path=job.task_path)
+    return job.handler_job_id is not None and calls.filter(job_id=job.handler_job_id).exists()

@@ -123,6 +123,14 @@ def test_mail_logs_in_once_for_each_slot(server, tmp_path):
     assert 1 <= run_once(server, tmp_path, "mail", "slots-4")["logins"] <= 4
 
 
+@pytest.mark.slow
+@pytest.mark.extended
+def test_mail_is_also_measured_without_pipelining_and_to_many_recipients(server, tmp_path):
+    result = run_once(server, tmp_path, "mail", "slots-16-no-pipelining-to-30")
+
+    assert (result["pipelining"], result["recipients"]) == (0, 30)
+
+
 def test_a_wait_counts_as_late_only_while_a_slot_is_free():
     """The job waits from 5 to 50 ms, and all eight slots are taken from 10 to 30."""
     milliseconds = {**dict.fromkeys(range(8), 10), ~0: 30, 8: 50}

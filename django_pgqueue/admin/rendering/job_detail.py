@@ -134,11 +134,9 @@ def details(job: Job, call: Call, list_url: str, worker: str = "") -> Iterator[F
 
 
 def _handler_job(job: Job, list_url: str) -> str:
-    if job.handler_job_id is None:
-        return ""
     if handlers.is_handler_refused(job):
         return gettext("The database refuses it. Workers keep trying, and log the reason.")
-    return job_link(list_url, job.handler_job_id)
+    return job_link(list_url, job.handler_job_id) if job.handler_job_id else ""
 
 
 def dependencies(job: Job, list_url: str, now: datetime, read_calls: CallReader) -> dict[str, Any] | None:

@@ -4,8 +4,7 @@ from django.conf import settings
 from django.core.mail import send_mail
 from django.db import transaction
 from django.dispatch import receiver
-
-from django_pgqueue.compat import task_finished
+from django.tasks.signals import task_finished
 
 
 @receiver(task_finished)
