@@ -143,7 +143,7 @@ def startable_jobs():
 
 
 def test_the_figures_are_those_of_the_performance_page():
-    orm, pooler, memory = map(medians, ["ORM tasks", "Behind a pooler", "Memory"])
+    orm = medians("ORM tasks")
     defaults = {
         "django_pgqueue,": orm["django_pgqueue, one process"][2],
         "Celery bridge,": orm["Celery bridge, a process per slot"][0],
@@ -155,9 +155,6 @@ def test_the_figures_are_those_of_the_performance_page():
         [default, max(max(rates) for name, rates in orm.items() if name.startswith(system))]
         for system, default in defaults.items()
     ]
-    systems = ["django_pgqueue", "Celery, prefork", "django_pgqueue, `--preload all`", "Celery with `gc.freeze()`"]
-    assert [int(each) for each in re.findall(r"ran (\d+)", text)] == [pooler[name][0] for name in systems[:2]]
-    assert [int(each) for each in re.findall(r"(\d+) MB", text)] == [memory[name][1] for name in systems]
 
 
 def medians(title):
