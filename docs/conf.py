@@ -18,7 +18,7 @@ release = metadata.version("django-pgqueue-jobs")
 
 extensions = ["myst_parser"]
 root_doc = "docs/index"
-include_patterns = ["README.md", "CHANGELOG.md", "docs/**.md"]
+include_patterns = ["README.md", "CHANGELOG.md", "example_project/README.md", "docs/**.md"]
 exclude_patterns = [".*", "_site"]  # Don't walk virtual environments and build output.
 myst_heading_anchors = 4  # The same anchors as on GitHub.
 smartquotes = False  # It would turn --flag into a dash.
