@@ -3,12 +3,15 @@
 from django.db import models
 from django.utils.translation import gettext_lazy as _
 
+from django_pgqueue.core.job_result import DependencyCounts
 from django_pgqueue.core.states import Status
 from django_pgqueue.functions import ClockTimestamp, RandomUUID
 
 from .databases import QueueQuerySet, database_of
 from .jobs import Job
 from .querysets import JobQuerySet, all_dependencies
+
+_SHOWN_COUNTS = "pgqueue_shown_counts"  # an attribute of a job
 
 
 class JobDependency(models.Model):
@@ -75,6 +78,13 @@ def dependents_of(job: Job) -> JobQuerySet[Job]:
     """Return the jobs that depend on *job*."""
     ids = JobDependency.objects.using(database_of(job)).filter(depends_on=job.pk).values("job")
     return Job.objects.using(database_of(job)).filter(pk__in=ids)
+
+
+def shown_counts(job: Job) -> DependencyCounts:
+    """Count the dependencies only once for this instance of *job*, because its page shows them in two places."""
+    if _SHOWN_COUNTS not in vars(job):
+        vars(job)[_SHOWN_COUNTS] = job.dependency_counts()
+    return vars(job)[_SHOWN_COUNTS]
 
 
 def waits_for_dependencies(job: Job) -> bool:

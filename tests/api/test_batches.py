@@ -73,6 +73,14 @@ class TestCounts:
 
         assert {str(each) for each in (counts, pickle.loads(pickle.dumps(counts)), copy.copy(counts))} == {text}
 
+    def test_the_page_and_the_command_each_count_once(self, admin, pgqueue, batch):
+        with CaptureQueriesContext(connection) as queries:
+            outputs = pgqueue("show", batch.result.id), text_of(admin.get(page_of(batch.summary)))
+            statements = [query["sql"] for query in queries]
+
+        assert [each.count("1 of 5 done, 1 failed, 1 cancelled") for each in outputs] == [1, 2]
+        assert sum("count(*) FILTER (WHERE status = 'cancelled')" in each for each in statements) == 2
+
     def test_counts_without_cancelled_jobs_are_pickled_as_by_the_last_release(self):
         assert pickle.dumps(DependencyCounts.of(3, 1, 1, 0)) == pickle.dumps(DependencyCounts(3, 1, 1))
 

@@ -23,7 +23,7 @@ from django_pgqueue.models.calls import (
     stored_json,
     with_json_text,
 )
-from django_pgqueue.models.dependencies import dependencies_of, dependents_of
+from django_pgqueue.models.dependencies import dependencies_of, dependents_of, shown_counts
 from django_pgqueue.monitoring.wait_reasons import deferred_call
 
 from . import tracebacks
@@ -143,7 +143,7 @@ def dependencies(job: Job, list_url: str, now: datetime, read_calls: CallReader)
     """Return the *counts* of the jobs that *job* depends on, and some of those *jobs*, failed ones first."""
     if job.on_dependency_failure is None:
         return None
-    counts = job.dependency_counts()
+    counts = shown_counts(job)
     dead_letters = dependencies_of(job).filter(status=Status.FAILED)
     failed = _related(dead_letters, list_url, now, read_calls) if counts.failed > counts.cancelled else []
     others = dependencies_of(job).filter(status=Status.CANCELLED) if counts.cancelled else dependencies_of(job)
