@@ -16,6 +16,7 @@ from django_pgqueue.db.monitoring import heartbeats
 from django_pgqueue.db.monitoring.heartbeats import ReportedWorker
 from django_pgqueue.db.monitoring.waiting_jobs import FutureJob
 
+from .kinds import Kind
 from .problem import SHOWN_NAMES, Link, Problem, Severity, jobs_page, quoted
 from .scope import Scope
 from .workers import WORKERS_PAGE
@@ -37,7 +38,7 @@ def future_job(job: FutureJob) -> Problem:
         "job": job.id,
         "time": format_duration(job.seconds_ahead),
     }
-    return Problem("future_time", Severity.ERROR, text, _see_manual(), jobs_page(q=f"#{job.id}"))
+    return Problem(Kind.FUTURE_TIME, Severity.ERROR, text, _see_manual(), jobs_page(q=f"#{job.id}"))
 
 
 def _future_schedule(schedule: schedules.ScheduleState, backend: str) -> Problem:
@@ -49,7 +50,7 @@ def _future_schedule(schedule: schedules.ScheduleState, backend: str) -> Problem
         "off": with_python(manage_command("pgqueue schedules", off=schedule.name, backend=backend)),
         "on": with_python(manage_command("pgqueue schedules", on=schedule.name, backend=backend)),
     }
-    return Problem("future_time", Severity.ERROR, text, remedy, Link("django_pgqueue_schedule_changelist", {}))
+    return Problem(Kind.FUTURE_TIME, Severity.ERROR, text, remedy, Link("django_pgqueue_schedule_changelist", {}))
 
 
 def _future_heartbeat(worker: ReportedWorker, *, has_jobs: bool) -> Problem:
@@ -57,7 +58,9 @@ def _future_heartbeat(worker: ReportedWorker, *, has_jobs: bool) -> Problem:
         "The database clock was set back, and the last heartbeat of worker %(worker)s is %(time)s in the future. "
         "If it has died, its jobs are not recovered until then."
     ) % {"worker": worker.name, "time": format_duration(-worker.seconds_since_seen)}
-    return Problem("future_time", Severity.ERROR if has_jobs else Severity.WARNING, text, _see_manual(), WORKERS_PAGE)
+    return Problem(
+        Kind.FUTURE_TIME, Severity.ERROR if has_jobs else Severity.WARNING, text, _see_manual(), WORKERS_PAGE
+    )
 
 
 def _see_manual() -> str:

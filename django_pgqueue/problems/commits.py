@@ -6,10 +6,11 @@ from django_pgqueue.core.formatting import format_duration
 from django_pgqueue.db.base import Connection
 from django_pgqueue.db.monitoring import commits
 
+from .kinds import Kind
 from .problem import Problem, Severity, quoted
 
 # Heartbeats are commits too, so live workers seem to be dead or stalled. Starting more would only add sessions.
-EXPLAINED_KINDS = frozenset({"no_worker", "unserved_queue", "gone_worker", "stuck_loop", "late_queue"})
+EXPLAINED_KINDS = frozenset({Kind.NO_WORKER, Kind.UNSERVED_QUEUE, Kind.GONE_WORKER, Kind.STUCK_LOOP, Kind.LATE_QUEUE})
 
 
 def hanging_commits(connection: Connection) -> Problem | None:
@@ -20,7 +21,7 @@ def hanging_commits(connection: Connection) -> Problem | None:
     if hanging.standby_names is None:
         text = gettext("Commits have been waiting %(time)s for the database server's disk, so no jobs start.")
         remedy = gettext("Check the server's storage and its I/O limits. Workers resume on their own.")
-        return Problem("stalled_disk", Severity.ERROR, text % {"time": time}, remedy)
+        return Problem(Kind.STALLED_DISK, Severity.ERROR, text % {"time": time}, remedy)
     text = gettext("Commits have been waiting %(time)s for a synchronous standby (%(names)s), so no jobs start.")
     remedy = gettext("Restore the standby, or remove it from synchronous_standby_names. Workers resume on their own.")
-    return Problem("standby", Severity.ERROR, text % {"time": time, "names": quoted(hanging.standby_names)}, remedy)
+    return Problem(Kind.STANDBY, Severity.ERROR, text % {"time": time, "names": quoted(hanging.standby_names)}, remedy)

@@ -10,6 +10,7 @@ from django_pgqueue.db.monitoring.heartbeats import ReportedWorker
 from django_pgqueue.db.monitoring.locks import Session, Wait
 from django_pgqueue.db.monitoring.running_jobs import LongRunning
 
+from .kinds import Kind
 from .problem import Problem, Severity, jobs_page, quoted
 
 
@@ -32,7 +33,7 @@ def blocked_workers(
                 "%(count)s sessions have been waiting up to %(time)s for a lock held by %(holder)s.",
                 others,
             ) % {"count": others, "time": format_duration(wait.seconds), "holder": describe_session(wait.holder)}
-            yield _with_remedy(Problem("blocked_session", Severity.WARNING, text), wait.holder)
+            yield _with_remedy(Problem(Kind.BLOCKED_SESSION, Severity.WARNING, text), wait.holder)
 
 
 def _blocked_worker(worker: ReportedWorker, groups: Sequence[LongRunning], count: int, wait: Wait) -> Problem:
@@ -56,7 +57,7 @@ def _blocked_worker(worker: ReportedWorker, groups: Sequence[LongRunning], count
             "%(count)s of the %(slots)s slots of worker %(worker)s have been waiting %(time)s for a lock held by "
             "%(holder)s."
         )
-    problem = Problem("blocked_worker", severity, text % values, link=jobs_page(status="running"))
+    problem = Problem(Kind.BLOCKED_WORKER, severity, text % values, link=jobs_page(status="running"))
     return _with_remedy(problem, wait.holder)
 
 
@@ -64,14 +65,14 @@ def locked_tables(holders: Sequence[Session]) -> Problem:
     """Return a problem for unreadable job tables, naming the first of the lock *holders* if any is known."""
     if not holders:
         return Problem(
-            "locked_tables",
+            Kind.LOCKED_TABLES,
             Severity.ERROR,
             gettext("A query on the job tables timed out. The tables are locked, or the database is overloaded."),
             gettext("Try again shortly."),
         )
     text = gettext("The job tables are locked by %(holder)s.") % {"holder": describe_session(holders[0])}
     remedy = gettext("If a migration is running, wait for it to finish; jobs resume automatically.")
-    return _with_remedy(Problem("locked_tables", Severity.ERROR, text, remedy), holders[0])
+    return _with_remedy(Problem(Kind.LOCKED_TABLES, Severity.ERROR, text, remedy), holders[0])
 
 
 def describe_session(session: Session) -> str:

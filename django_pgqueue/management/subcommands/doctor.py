@@ -6,6 +6,7 @@ from django_pgqueue.core import masking
 from django_pgqueue.core.text import escape_line
 from django_pgqueue.monitoring.declared_schedules import NO_FIRST_IMPORT
 from django_pgqueue.monitoring.doctor import examine, examine_sources, examine_tasks
+from django_pgqueue.problems.kinds import Kind
 from django_pgqueue.problems.problem import Problem, Severity
 from django_pgqueue.worker import private_names
 
@@ -33,9 +34,10 @@ def doctor(command: Invocation) -> None:
         found = examine(database, first)
     if message := masking.incompatibility():
         remedy = "Upgrade django_pgqueue, or install an earlier version of Django."
-        found.insert(0, Problem("incompatible_package", Severity.ERROR, message, remedy))
+        found.insert(0, Problem(Kind.INCOMPATIBLE_PACKAGE, Severity.ERROR, message, remedy))
     if message := private_names.incompatibility():
-        found.insert(0, Problem("incompatible_package", Severity.ERROR, message, "Workers refuse to start until then."))
+        remedy = "Workers refuse to start until then."
+        found.insert(0, Problem(Kind.INCOMPATIBLE_PACKAGE, Severity.ERROR, message, remedy))
     rows = [
         {
             "text": f"{problem.severity.upper():<8} {escape_line(problem.text)}"
