@@ -13,6 +13,7 @@ from asgiref.sync import sync_to_async
 
 from django_pgqueue import Cancel, Quota, Snooze, aonce, once
 from django_pgqueue.core.outcomes import Cancelled, Failed, Released, Retried, Snoozed, Succeeded
+from django_pgqueue.core.throttle import Throttle
 from django_pgqueue.db import quotas
 from django_pgqueue.exceptions import Interrupted, Interruption, StoppedByQuota, TaskTimeout
 from django_pgqueue.execution import quota_warnings
@@ -33,7 +34,7 @@ CALLS = range(4)
 def _quick_naps_and_no_earlier_warnings(monkeypatch):
     monkeypatch.setattr("django_pgqueue.quotas.COROUTINE_NAP_SECONDS", 0.01)
     monkeypatch.setattr("django_pgqueue.quotas.THREAD_NAP_SECONDS", 0.01)
-    monkeypatch.setattr(quota_warnings, "_warned_at", {})
+    monkeypatch.setattr(quota_warnings, "_warnings", Throttle(quota_warnings.REPEAT_SECONDS))
 
 
 @pytest.fixture

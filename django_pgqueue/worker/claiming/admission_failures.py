@@ -5,9 +5,10 @@ import logging
 from django_pgqueue.core import clock
 from django_pgqueue.core.backoff import DoublingDelay
 from django_pgqueue.core.text import one_line
+from django_pgqueue.core.throttle import WARNING_INTERVAL_SECONDS
 from django_pgqueue.db.base import is_lock_conflict
 from django_pgqueue.db.client.explanations import describe
-from django_pgqueue.db.client.reconnect import FIRST_WARNING_SECONDS, WARNING_INTERVAL_SECONDS
+from django_pgqueue.db.client.reconnect import FIRST_WARNING_SECONDS
 
 logger = logging.getLogger("django_pgqueue")
 

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from types import FrameType
 
 from django_pgqueue.core import clock
+from django_pgqueue.core.throttle import Throttle
 
 from .event_loop import EventLoop
 from .frames import stack_of
@@ -16,7 +17,6 @@ logger = logging.getLogger("django_pgqueue")
 
 WARN_SECONDS = 1.5
 LASTING_SECONDS = 10.0
-WARNING_INTERVAL_SECONDS = 60.0  # For each line of code.
 MAX_CHECK_INTERVAL_SECONDS = 1.2  # A longer one means that the whole process was suspended.
 
 
@@ -30,7 +30,7 @@ class BlockDetector:
         self._has_answered = True
         self._checked_at = self._silent_for = self._blocked_for = 0.0
         self._task: asyncio.Task[object] | None = None
-        self._warn_at: dict[str, float] = {}
+        self._warnings = Throttle()  # For each line of code.
         self.cause = ""  # What blocked the loop at the last check.
         self.is_caused_by_job = False
 
@@ -68,8 +68,7 @@ class BlockDetector:
         place = _blocking_line(frames)
         subject = "a middleware or a background task" if job is None else f"job {job.row.id} ({job.row.task_path})"
         self.cause = f"{subject} at {place}"
-        if clock.now() >= self._warn_at.get(place, 0.0):
-            self._warn_at[place] = clock.now() + WARNING_INTERVAL_SECONDS
+        if self._warnings.allow(place):
             logger.warning(
                 "The event loop has been blocked for %.0f s, which stalls all async tasks of this process. It is "
                 "running %s. Make blocking calls with asyncio.to_thread(), and do slow setup in a receiver of "
