@@ -11,7 +11,8 @@ from typing import Any
 from django_pgqueue.core.outcomes import ClaimedJob
 from django_pgqueue.db.claim import EarlierAttempt, earlier_attempts
 
-from .connections.committing import committing, must_query_in_another_thread
+from .connections.caller_state import must_query_in_another_thread
+from .connections.committing import committing
 
 _NEED_ALL_ITEMS = (
     "__add__ __contains__ __delitem__ __eq__ __ge__ __gt__ __imul__ __iter__ __le__ __lt__ __mul__ __ne__ __repr__ "

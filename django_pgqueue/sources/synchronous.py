@@ -14,7 +14,7 @@ from django.db import connections
 from django_pgqueue.backend import PgQueueBackend
 from django_pgqueue.compat import is_running_tests
 from django_pgqueue.db import tenants
-from django_pgqueue.execution.connections.committing import must_query_in_another_thread
+from django_pgqueue.execution.connections.caller_state import must_query_in_another_thread
 from django_pgqueue.execution.connections.during_setup import closing_during_setup
 from django_pgqueue.execution.connections.early_release import borrowing_connections
 from django_pgqueue.execution.connections.newly_opened import closing_new_connections, return_to_pool
