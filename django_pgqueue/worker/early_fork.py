@@ -52,11 +52,8 @@ class EarlyFork:
         registry.prepare_sources()
         with keeping_loggers_enabled():
             try:
-                self._watches = [
-                    each.watch_early_imports()
-                    for each in apps.get_app_configs()
-                    if hasattr(each, "watch_early_imports")
-                ]
+                watches = (source.watch_early_imports() for source in registry.task_sources().values())
+                self._watches = [watch for watch in watches if watch is not None]
             except Exception:  # The checks or the server report it.
                 self._obstacles.append("a task source that can't be loaded")
             with suppress(OSError):  # Only Linux has /proc.
