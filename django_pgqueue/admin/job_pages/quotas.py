@@ -73,8 +73,9 @@ def _pause_version(state: QuotaState) -> str:
 def resume(model_admin: ReadOnlyAdmin, request: HttpRequest) -> HttpResponse:
     if not request.user.has_perm(RESUME_PERMISSION):
         raise PermissionDenied
-    name, version = "", ""  # the form has the id, because browsers change line breaks in values
+    name, version = "", ""
     with suppress(ValueError, QuotaState.DoesNotExist):
+        # The form has the id, because browsers change line breaks in values.
         state = QuotaState.objects.using(model_admin.database).get(pk=int(request.POST.get("quota", "")))
         name, version = state.name, _pause_version(state)
     if version and not were_shown(request.POST, version):

@@ -26,7 +26,8 @@ class OffloadedCall:
     """A call that is stopped at the monotonic time *stop_at*. Hold its thread for `cancel_query` and `send`."""
 
     stop_at = inf
-    was_waiting = True  # For a query or program, at the last look. A wait that the first look finds is stopped at once.
+    # Whether `stop` last found it waiting for a query or program. True at first, which stops such a wait at once.
+    was_waiting = True
     _interrupted_at = -inf
     _thread: threading.Thread | None = None
     _frames: Sequence[FrameType] = ()  # See `SyncTaskCall.cut_off`.
