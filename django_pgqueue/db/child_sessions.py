@@ -14,11 +14,31 @@ from django_pgqueue.core.names import IS_TASK_SESSION_SQL, task_session
 
 from .base import Connection, as_login_role, fetch
 
+
+class ChildSession(NamedTuple):
+    """A session that *may_end* if its client has been silent for long enough, and it isn't recording an outcome."""
+
+    pid: int
+    query_start: datetime
+    database: str
+    may_end: bool
+
+
 OWNERS_SQL = """
 SELECT DISTINCT claimed_by
   FROM django_pgqueue_job
  WHERE status = 'running'
 """
+
+
+def names_with_running_jobs(connection: Connection) -> set[str]:
+    """Return the names of the task sessions of all children that have a running job."""
+    return _names(connection, OWNERS_SQL)
+
+
+def _names(connection: Connection, owners_sql: str) -> set[str]:
+    return {task_session(claimed_by) for (claimed_by,) in fetch(connection, owners_sql, {}) if claimed_by}
+
 
 # If the job table is a copy, its rows name live children, whose leases are renewed in another schema.
 TABLES_SQL = """
@@ -38,6 +58,14 @@ SELECT DISTINCT claimed_by
    AND lease_until > clock_timestamp()
 """
 
+
+def names_with_leases(connection: Connection) -> set[str]:
+    """In a transaction, return the names of the task sessions of all children that have a lease in any schema."""
+    with as_login_role(connection):
+        tables = [table.replace("%", "%%") for (table,) in fetch(connection, TABLES_SQL, {})]
+        return {name for table in tables for name in _names(connection, LIVE_OWNERS_SQL.format(table=table))}
+
+
 # A COMMIT, and any statement of a control loop, ends by itself. Its outcome would otherwise be lost.
 SESSIONS_SQL = f"""
 SELECT pid, query_start, datname,
@@ -49,40 +77,16 @@ SELECT pid, query_start, datname,
    AND query_start IS NOT NULL
 """
 
-LOCKING_SESSIONS_SQL = f"""{SESSIONS_SQL}
-   AND datname = current_database()
-   AND (state <> 'idle' OR pid IN (SELECT pid FROM pg_locks WHERE locktype = 'advisory'))
-"""
-
-
-class ChildSession(NamedTuple):
-    """A session that *may_end* if its client has been silent for long enough, and it isn't recording an outcome."""
-
-    pid: int
-    query_start: datetime
-    database: str
-    may_end: bool
-
-
-def names_with_running_jobs(connection: Connection) -> set[str]:
-    """Return the names of the task sessions of all children that have a running job."""
-    return _names(connection, OWNERS_SQL)
-
-
-def _names(connection: Connection, owners_sql: str) -> set[str]:
-    return {task_session(claimed_by) for (claimed_by,) in fetch(connection, owners_sql, {}) if claimed_by}
-
-
-def names_with_leases(connection: Connection) -> set[str]:
-    """In a transaction, return the names of the task sessions of all children that have a lease in any schema."""
-    with as_login_role(connection):
-        tables = [table.replace("%", "%%") for (table,) in fetch(connection, TABLES_SQL, {})]
-        return {name for table in tables for name in _names(connection, LIVE_OWNERS_SQL.format(table=table))}
-
 
 def find_all(connection: Connection, names: Collection[str], unused_seconds: float) -> list[ChildSession]:
     """In a transaction, return the sessions with these *names*. They may end after *unused_seconds* of silence."""
     return _find(connection, SESSIONS_SQL, names, unused_seconds)
+
+
+LOCKING_SESSIONS_SQL = f"""{SESSIONS_SQL}
+   AND datname = current_database()
+   AND (state <> 'idle' OR pid IN (SELECT pid FROM pg_locks WHERE locktype = 'advisory'))
+"""
 
 
 def find_locking(connection: Connection, names: Collection[str], unused_seconds: float) -> list[ChildSession]:

@@ -22,6 +22,14 @@ def was_requeued(connection: Connection, handler_id: int, dead_letter_id: int) -
     return any(answer for (answer,) in rows)
 
 
+class Refused(NamedTuple):
+    """The number of *dead_letters* whose handlers the database refuses to enqueue, and the first one's task and ID."""
+
+    dead_letters: int
+    task_path: str
+    job_id: str
+
+
 # The prefix spares the other calls' columns from being read.
 REFUSED_SQL = """
 SELECT count(*) OVER (), task_path, columns #>> '{dead_letter,job_id}'
@@ -30,14 +38,6 @@ SELECT count(*) OVER (), task_path, columns #>> '{dead_letter,job_id}'
  ORDER BY id
  LIMIT 1
 """
-
-
-class Refused(NamedTuple):
-    """The number of *dead_letters* whose handlers the database refuses to enqueue, and the first one's task and ID."""
-
-    dead_letters: int
-    task_path: str
-    job_id: str
 
 
 def refused(connection: Connection) -> Refused | None:

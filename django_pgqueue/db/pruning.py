@@ -7,6 +7,13 @@ from .base import Connection, fetch
 
 MAX_RELATED_ROWS = 10_000  # attempts and dependencies that one statement deletes or updates with its jobs
 
+
+class Pruned(NamedTuple):
+    deleted: int
+    last_id: int | None  # the next batch starts after this id
+    finished: bool  # whether no later row can be old enough
+
+
 # Jobs that expired or that their task cancelled go too, because they need no operator. The collation rules out the
 # index of done jobs, which the planner might otherwise scan in full.
 _IS_OLD = """(status COLLATE "C" = 'done' OR status = 'cancelled' AND cancel_reason IN ('expired', 'task'))
@@ -100,70 +107,6 @@ WITH locked AS MATERIALIZED (
 SELECT (SELECT count(*) FROM deleted), (SELECT count(*) FROM deleted_attempts) = %(related)s
 """
 
-# The first job that pruning should have deleted. The scan ends there, at the first job that is too new, or at *limit*.
-# A job with dependents is judged by them: it becomes due when they finish, and they are overdue if it is.
-OVERDUE_SQL = f"""
-SELECT id, is_overdue, date_part('epoch', clock_timestamp()) - date_part('epoch', finished_at), is_new
-  FROM (
-    SELECT id, finished_at, row_number() OVER (ORDER BY id ROWS UNBOUNDED PRECEDING) AS position,
-           created_at >= clock_timestamp() - make_interval(secs => %(older_than)s::float8) AS is_new,
-           {_IS_OLD} AND ({_DEPENDENTS} LIMIT 1) IS NULL AS is_overdue
-      FROM django_pgqueue_job AS job
-     ORDER BY id
-     LIMIT %(limit)s
-  ) AS scanned
- WHERE is_overdue OR is_new OR position = %(limit)s
- LIMIT 1
-"""
-
-# Foreign keys in other tables that prevent deleting a job: table and column, quoted where necessary.
-REFERENCES_SQL = """
-SELECT conrelid::regclass::text, quote_ident(attname)
-  FROM pg_constraint
-  JOIN pg_attribute ON attrelid = conrelid AND attnum = conkey[1]
- WHERE contype = 'f'
-   AND confrelid = 'django_pgqueue_job'::regclass
-   AND conrelid <> 'django_pgqueue_jobattempt'::regclass
-   AND confdeltype IN ('a', 'r')
-"""
-
-# The ids that one such foreign key references. *limit* ids suffice, because a batch scans at most *limit* jobs.
-REFERRED_TO_SQL = """
-SELECT DISTINCT {column}
-  FROM {table}
- WHERE {column} > %(after)s
- ORDER BY {column}
- LIMIT %(limit)s
-"""
-
-DELETE_FINISHED_SQL = """
-WITH locked AS MATERIALIZED (
-    SELECT id
-      FROM django_pgqueue_job
-     WHERE id = ANY(%(ids)s::bigint[])
-       -- The collation rules out the index of failed jobs, which the planner might otherwise scan in full.
-       AND status COLLATE "C" = ANY(%(statuses)s::text[])
-       AND finished_at < clock_timestamp() - make_interval(secs => %(older_than)s::float8)
-       -- Such a dead letter blocks its concurrency group until an operator requeues or discards it.
-       AND (NOT %(keep_blocking)s::bool OR lane_waits IS NOT TRUE OR status COLLATE "C" <> 'failed')
-     ORDER BY id
-       FOR UPDATE SKIP LOCKED
-), old AS MATERIALIZED (
-    TABLE locked
-    EXCEPT
-    SELECT unnest(pgqueue_jobs_with_dependents(ARRAY(TABLE locked), %(ignored)s::text[])) WHERE %(keep_blocking)s::bool
-), deleted_attempts AS (
-    DELETE FROM django_pgqueue_jobattempt WHERE job_id = ANY(ARRAY(SELECT id FROM old))
-)
-DELETE FROM django_pgqueue_job WHERE id = ANY(ARRAY(SELECT id FROM old)) RETURNING id
-"""
-
-
-class Pruned(NamedTuple):
-    deleted: int
-    last_id: int | None  # the next batch starts after this id
-    finished: bool  # whether no later row can be old enough
-
 
 def prune(
     connection: Connection,
@@ -204,12 +147,41 @@ class Overdue(NamedTuple):
     seconds: float = 0.0
 
 
+# The first job that pruning should have deleted. The scan ends there, at the first job that is too new, or at *limit*.
+# A job with dependents is judged by them: it becomes due when they finish, and they are overdue if it is.
+OVERDUE_SQL = f"""
+SELECT id, is_overdue, date_part('epoch', clock_timestamp()) - date_part('epoch', finished_at), is_new
+  FROM (
+    SELECT id, finished_at, row_number() OVER (ORDER BY id ROWS UNBOUNDED PRECEDING) AS position,
+           created_at >= clock_timestamp() - make_interval(secs => %(older_than)s::float8) AS is_new,
+           {_IS_OLD} AND ({_DEPENDENTS} LIMIT 1) IS NULL AS is_overdue
+      FROM django_pgqueue_job AS job
+     ORDER BY id
+     LIMIT %(limit)s
+  ) AS scanned
+ WHERE is_overdue OR is_new OR position = %(limit)s
+ LIMIT 1
+"""
+
+
 def overdue(connection: Connection, older_than: float, limit: int, foreign_backends: Sequence[str]) -> Overdue | None:
     """Search the *limit* oldest jobs for one that `prune` would delete. Return ``None`` if the table has none."""
     parameters = {"older_than": older_than, "limit": limit, "foreign_backends": list(foreign_backends)}
     for job_id, is_overdue, seconds, is_new in fetch(connection, OVERDUE_SQL, parameters):
         return Overdue(job_id, seconds) if is_overdue else None if is_new else Overdue(None)
     return None
+
+
+# Foreign keys in other tables that prevent deleting a job: table and column, quoted where necessary.
+REFERENCES_SQL = """
+SELECT conrelid::regclass::text, quote_ident(attname)
+  FROM pg_constraint
+  JOIN pg_attribute ON attrelid = conrelid AND attnum = conkey[1]
+ WHERE contype = 'f'
+   AND confrelid = 'django_pgqueue_job'::regclass
+   AND conrelid <> 'django_pgqueue_jobattempt'::regclass
+   AND confdeltype IN ('a', 'r')
+"""
 
 
 def referring_tables(connection: Connection) -> list[str]:
@@ -222,6 +194,16 @@ def next_job(connection: Connection, after: int) -> int | None:
     return fetch(connection, "SELECT min(id) FROM django_pgqueue_job WHERE id > %(after)s", {"after": after})[0][0]
 
 
+# The ids that one such foreign key references. *limit* ids suffice, because a batch scans at most *limit* jobs.
+REFERRED_TO_SQL = """
+SELECT DISTINCT {column}
+  FROM {table}
+ WHERE {column} > %(after)s
+ ORDER BY {column}
+ LIMIT %(limit)s
+"""
+
+
 def referred_to(connection: Connection, after: int, limit: int) -> list[int]:
     """Return the ids that other tables reference among the *limit* jobs after *after*, and possibly later ones."""
     found: list[int] = []
@@ -230,6 +212,29 @@ def referred_to(connection: Connection, after: int, limit: int) -> list[int]:
         sql = REFERRED_TO_SQL.format(table=table, column=column)
         found += [job_id for (job_id,) in fetch(connection, sql, {"after": after, "limit": limit})]
     return found
+
+
+DELETE_FINISHED_SQL = """
+WITH locked AS MATERIALIZED (
+    SELECT id
+      FROM django_pgqueue_job
+     WHERE id = ANY(%(ids)s::bigint[])
+       -- The collation rules out the index of failed jobs, which the planner might otherwise scan in full.
+       AND status COLLATE "C" = ANY(%(statuses)s::text[])
+       AND finished_at < clock_timestamp() - make_interval(secs => %(older_than)s::float8)
+       -- Such a dead letter blocks its concurrency group until an operator requeues or discards it.
+       AND (NOT %(keep_blocking)s::bool OR lane_waits IS NOT TRUE OR status COLLATE "C" <> 'failed')
+     ORDER BY id
+       FOR UPDATE SKIP LOCKED
+), old AS MATERIALIZED (
+    TABLE locked
+    EXCEPT
+    SELECT unnest(pgqueue_jobs_with_dependents(ARRAY(TABLE locked), %(ignored)s::text[])) WHERE %(keep_blocking)s::bool
+), deleted_attempts AS (
+    DELETE FROM django_pgqueue_jobattempt WHERE job_id = ANY(ARRAY(SELECT id FROM old))
+)
+DELETE FROM django_pgqueue_job WHERE id = ANY(ARRAY(SELECT id FROM old)) RETURNING id
+"""
 
 
 def delete_finished(

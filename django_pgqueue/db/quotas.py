@@ -10,7 +10,7 @@ find out how far by comparing *paused_seconds* with its value when they reserved
 A job that would wait too long reserves nothing. It is told when its turn is likely to come, and *snoozed_until* moves
 on for the next such job.
 
-Each function passes one statement to *run*, which commits it and returns its rows.
+The functions that take *run* pass it one statement at a time. It commits the statement and returns its rows.
 """
 
 from collections.abc import Callable
@@ -20,6 +20,7 @@ from .base import Connection, fetch
 from .pruning import Pruned
 
 IDLE_SECONDS = 3_600.0  # before a row is pruned
+_MAX_BACKLOG_SECONDS = "1e9"  # about 30 years, which keeps *snoozed_until* within the range of a timestamp
 
 Run = Callable[[str, dict[str, Any]], list[tuple]]
 
@@ -47,16 +48,9 @@ class Turn(NamedTuple):
     paused_seconds: float
 
 
-CREATE_SQL = """
-INSERT INTO django_pgqueue_quotastate (name, units, period_seconds, booked_until, free_at)
-VALUES (%(name)s, %(units)s, %(period)s, clock_timestamp(), clock_timestamp())
-    ON CONFLICT (name) DO NOTHING
-RETURNING id
-"""
-
 # The numbers are seconds from now, and the clock is read once the row is locked. If the rate has changed, the callers
 # that are waiting keep their turns, and the time after the last of them is scaled.
-RESERVE_SQL = """
+RESERVE_SQL = f"""
 WITH locked AS MATERIALIZED (
     SELECT * FROM django_pgqueue_quotastate WHERE name = %(name)s FOR NO KEY UPDATE
 ), timed AS MATERIALIZED (
@@ -77,7 +71,7 @@ UPDATE django_pgqueue_quotastate AS quota
        free_at = now + (free + CASE WHEN is_reserved THEN %(seconds)s::float8 ELSE 0 END) * interval '1s',
        snoozed_until = now + interval '1s' * LEAST(
            backlog + CASE WHEN is_reserved OR backlog >= wait + %(horizon)s::float8 THEN 0 ELSE %(seconds)s::float8 END,
-           1e9
+           {_MAX_BACKLOG_SECONDS}
        )
   FROM turn
  WHERE quota.id = turn.id
@@ -102,6 +96,14 @@ def reserve(run: Run, limit: Limit, cost: float, max_wait: float, horizon: float
         "horizon": horizon,
     }
     return Turn(*_update_or_create(run, RESERVE_SQL, parameters)[:-1])
+
+
+CREATE_SQL = """
+INSERT INTO django_pgqueue_quotastate (name, units, period_seconds, booked_until, free_at)
+VALUES (%(name)s, %(units)s, %(period)s, clock_timestamp(), clock_timestamp())
+    ON CONFLICT (name) DO NOTHING
+RETURNING id
+"""
 
 
 def _update_or_create(run: Run, sql: str, parameters: dict[str, Any]) -> tuple:
@@ -162,17 +164,6 @@ def resume(run: Run, name: str) -> bool:
     return bool(run(RESUME_SQL, {"name": name}))
 
 
-# For tests, which can't advance the database's clock. Without a name, it applies to all quotas.
-SHIFT_SQL = """
-UPDATE django_pgqueue_quotastate
-   SET booked_until = booked_until - %(step)s::interval,
-       free_at = free_at - %(step)s::interval,
-       snoozed_until = snoozed_until - %(step)s::interval,
-       paused_until = paused_until - %(step)s::interval
- WHERE name = COALESCE(%(name)s, name)
-RETURNING id
-"""
-
 PAUSED_SQL = """
 SELECT name, date_part('epoch', paused_until - statement_timestamp())
   FROM django_pgqueue_quotastate
@@ -209,3 +200,15 @@ SELECT (SELECT count(*) FROM deleted), max(id), count(*) < %(limit)s FROM scanne
 def prune(connection: Connection, after: int, limit: int) -> Pruned:
     """Scan *limit* quotas after the id *after*, and delete those that have been idle for IDLE_SECONDS."""
     return Pruned(*fetch(connection, PRUNE_SQL, {"after": after, "limit": limit, "idle": IDLE_SECONDS})[0])
+
+
+# For tests, which can't advance the database's clock. Without a name, it applies to all quotas.
+SHIFT_SQL = """
+UPDATE django_pgqueue_quotastate
+   SET booked_until = booked_until - %(step)s::interval,
+       free_at = free_at - %(step)s::interval,
+       snoozed_until = snoozed_until - %(step)s::interval,
+       paused_until = paused_until - %(step)s::interval
+ WHERE name = COALESCE(%(name)s, name)
+RETURNING id
+"""

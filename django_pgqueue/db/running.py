@@ -92,13 +92,6 @@ SELECT ARRAY(SELECT id FROM held EXCEPT SELECT id FROM unlocked),
        set_config('synchronous_commit', 'off', true)
 """
 
-STORE_PROGRESS_SQL = f"""
-UPDATE django_pgqueue_job
-   SET progress = {_PROGRESS}
- WHERE id = ANY(%(ids)s::bigint[])
-   AND {FENCE}
-"""
-
 
 def store_unlocked_progress(connection: Connection, values: Mapping[Claim, Progress]) -> set[int]:
     """
@@ -107,6 +100,14 @@ def store_unlocked_progress(connection: Connection, values: Mapping[Claim, Progr
     The transaction must write nothing else, because its commit is not durable.
     """
     return set(fetch(connection, STORE_UNLOCKED_PROGRESS_SQL, _progress_parameters(connection, values))[0][0])
+
+
+STORE_PROGRESS_SQL = f"""
+UPDATE django_pgqueue_job
+   SET progress = {_PROGRESS}
+ WHERE id = ANY(%(ids)s::bigint[])
+   AND {FENCE}
+"""
 
 
 def store_progress(connection: Connection, claim: Claim, progress: Progress) -> None:

@@ -11,60 +11,6 @@ from .client import keepalives, termination
 from .client.connection import WatchedConnection
 from .notifications import HANDOVER_CHANNEL, KEY, TABLE
 
-KEYS_SQL = f"""
-SELECT DISTINCT {KEY} AS key
-  FROM unnest(%(queue_names)s::text[]) AS queue_name
- ORDER BY key
-"""
-
-# If the shared lock is available but the exclusive one is not, only uncommitted enqueues hold it.
-TRY_SQL = f"""
-WITH lead AS MATERIALIZED (
-    SELECT %(leads)s::bool OR pg_try_advisory_lock({TABLE}, %(lead_key)s::int) AS is_ours
-)
-SELECT is_ours, key,
-       CASE WHEN NOT is_ours THEN 'theirs'
-            WHEN pg_try_advisory_lock({TABLE}, key) THEN 'ours'
-            WHEN pg_try_advisory_xact_lock_shared({TABLE}, key) THEN 'in flight'
-            ELSE 'theirs' END
-  FROM lead, unnest(%(keys)s::int[]) AS key
-"""
-
-_LOCK_SQL = f"SELECT pg_advisory_lock({TABLE}, {{key}})"
-# During a long transaction, most waits time out or are cancelled. Catching those errors keeps them out of the server's
-# log. A session-level lock outlives the block.
-_QUIET_LOCK_SQL = f"""
-DO $$ BEGIN
-    PERFORM pg_advisory_lock({TABLE}, {{key}});
-EXCEPTION WHEN lock_not_available OR query_canceled THEN
-    NULL;
-END $$"""
-# The awaited enqueues didn't notify, and their jobs may be for a worker whose queues only share this lock.
-_GRANTED_SQL = f"SELECT pg_notify('{HANDOVER_CHANNEL}', '') WHERE pg_try_advisory_lock({TABLE}, {{key}})"
-MAY_CATCH_SQL = "SELECT has_language_privilege('plpgsql', 'USAGE')"
-
-# Unlock before notifying, so that the notified workers find the locks free.
-RELEASE_SQL = """
-SELECT pg_advisory_unlock_all(), CASE WHEN %(hand_over)s::bool THEN pg_notify(%(channel)s, '') END
-"""
-
-IDENTITY_SQL = """
-SELECT pid, backend_start, application_name
-  FROM pg_stat_activity
- WHERE pid = pg_backend_pid()
-"""
-
-# The name tells whether a pooler has given the session to another client since.
-IS_SAME_SESSION_SQL = "(pid, backend_start, application_name) = ({}, {}, {})"
-
-MAY_CANCEL_SQL = "SELECT has_function_privilege(session_user, 'pg_cancel_backend(int)', 'EXECUTE')"
-CANCEL_SQL = """
-SELECT pg_cancel_backend(pid)
-  FROM pg_stat_activity
- WHERE pid = %(pid)s
-   AND backend_start = %(backend_start)s
-"""
-
 
 class Identity(NamedTuple):
     """Identifies a session on the server, even after its pid has been reused."""
@@ -86,9 +32,23 @@ class LockResult(NamedTuple):
     in_flight: list[int]
 
 
+KEYS_SQL = f"""
+SELECT DISTINCT {KEY} AS key
+  FROM unnest(%(queue_names)s::text[]) AS queue_name
+ ORDER BY key
+"""
+
+
 def resolve_keys(connection: Connection, queue_names: Sequence[str]) -> list[int]:
     """Return the advisory lock keys of *queue_names* in ascending order."""
     return [key for (key,) in fetch(connection, KEYS_SQL, {"queue_names": list(queue_names)})]
+
+
+IDENTITY_SQL = """
+SELECT pid, backend_start, application_name
+  FROM pg_stat_activity
+ WHERE pid = pg_backend_pid()
+"""
 
 
 def prepare(connection: Connection) -> Identity:
@@ -112,10 +72,28 @@ def table_of(connection: Connection) -> int:
     return table
 
 
+# The name tells whether a pooler has given the session to another client since.
+IS_SAME_SESSION_SQL = "(pid, backend_start, application_name) = ({}, {}, {})"
+
+
 def end_session(connection: WatchedConnection, session: Identity) -> None:
     """Terminate *session*, as returned by `prepare`, if it still exists and that is safe. This releases its locks."""
     condition = SQL(IS_SAME_SESSION_SQL).format(*session)
     termination.terminate(connection, condition, connection.response_timeout, wait_milliseconds=1_000)
+
+
+_LOCK_SQL = f"SELECT pg_advisory_lock({TABLE}, {{key}})"
+# During a long transaction, most waits time out or are cancelled. Catching those errors keeps them out of the server's
+# log. A session-level lock outlives the block.
+_QUIET_LOCK_SQL = f"""
+DO $$ BEGIN
+    PERFORM pg_advisory_lock({TABLE}, {{key}});
+EXCEPTION WHEN lock_not_available OR query_canceled THEN
+    NULL;
+END $$"""
+# The awaited enqueues didn't notify, and their jobs may be for a worker whose queues only share this lock.
+_GRANTED_SQL = f"SELECT pg_notify('{HANDOVER_CHANNEL}', '') WHERE pg_try_advisory_lock({TABLE}, {{key}})"
+MAY_CATCH_SQL = "SELECT has_language_privilege('plpgsql', 'USAGE')"
 
 
 def wait_sql(connection: Connection) -> str:
@@ -124,11 +102,34 @@ def wait_sql(connection: Connection) -> str:
     return f"{_QUIET_LOCK_SQL if may_catch else _LOCK_SQL}; {_GRANTED_SQL}"
 
 
+MAY_CANCEL_SQL = "SELECT has_function_privilege(session_user, 'pg_cancel_backend(int)', 'EXECUTE')"
+CANCEL_SQL = """
+SELECT pg_cancel_backend(pid)
+  FROM pg_stat_activity
+ WHERE pid = %(pid)s
+   AND backend_start = %(backend_start)s
+"""
+
+
 def cancel_wait(connection: Connection, session: Identity) -> None:
     """Cancel the current statement of *session*, as returned by `prepare`, if the role may do that."""
     [(may_cancel,)] = fetch(connection, MAY_CANCEL_SQL, {})
     if may_cancel:
         _fetch_as_login_role(connection, CANCEL_SQL, {"pid": session.pid, "backend_start": session.backend_start})
+
+
+# If the shared lock is available but the exclusive one is not, only uncommitted enqueues hold it.
+TRY_SQL = f"""
+WITH lead AS MATERIALIZED (
+    SELECT %(leads)s::bool OR pg_try_advisory_lock({TABLE}, %(lead_key)s::int) AS is_ours
+)
+SELECT is_ours, key,
+       CASE WHEN NOT is_ours THEN 'theirs'
+            WHEN pg_try_advisory_lock({TABLE}, key) THEN 'ours'
+            WHEN pg_try_advisory_xact_lock_shared({TABLE}, key) THEN 'in flight'
+            ELSE 'theirs' END
+  FROM lead, unnest(%(keys)s::int[]) AS key
+"""
 
 
 def try_locks(connection: Connection, leads: bool, lead_key: int, keys: Sequence[int]) -> LockResult:
@@ -143,6 +144,12 @@ def try_locks(connection: Connection, leads: bool, lead_key: int, keys: Sequence
         ours={key for _, key, state in rows if state == "ours"},
         in_flight=[key for _, key, state in rows if state == "in flight"],
     )
+
+
+# Unlock before notifying, so that the notified workers find the locks free.
+RELEASE_SQL = """
+SELECT pg_advisory_unlock_all(), CASE WHEN %(hand_over)s::bool THEN pg_notify(%(channel)s, '') END
+"""
 
 
 def release_locks(connection: Connection, *, hand_over: bool) -> None:

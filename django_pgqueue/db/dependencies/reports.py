@@ -19,6 +19,18 @@ SELECT count(*), count(*) FILTER (WHERE status = 'done'),
   FROM (SELECT {STATUS} AS status FROM django_pgqueue_jobdependency WHERE job_id = %(id)s OFFSET 0) AS dependency
 """
 
+
+def counts(connection: Connection, job_id: int) -> DependencyCounts:
+    return DependencyCounts.of(*fetch(connection, COUNTS_SQL, {"id": job_id})[0])
+
+
+class Stuck(NamedTuple):
+    """The result of `stuck`. It *is_partial* if more jobs are waiting than were examined."""
+
+    ids: list[int]
+    is_partial: bool
+
+
 # Two bounded searches. One goes from the oldest waiting jobs to the dependency that each watches. The other goes from
 # the latest dead letters and cancelled jobs to their dependents, so that it doesn't matter how many older jobs wait.
 # A waiting job without any recorded dependency was restored without them, and nothing would ever release it.
@@ -71,17 +83,6 @@ WITH oldest AS MATERIALIZED (
 )
 SELECT ARRAY(SELECT id FROM stuck ORDER BY id LIMIT %(limit)s), (SELECT count(*) > %(sample)s FROM oldest)
 """
-
-
-def counts(connection: Connection, job_id: int) -> DependencyCounts:
-    return DependencyCounts.of(*fetch(connection, COUNTS_SQL, {"id": job_id})[0])
-
-
-class Stuck(NamedTuple):
-    """The result of `stuck`. It *is_partial* if more jobs are waiting than were examined."""
-
-    ids: list[int]
-    is_partial: bool
 
 
 def stuck(connection: Connection, limit: int) -> Stuck:

@@ -26,6 +26,13 @@ WITH made AS (
 {notify_queues_sql("made")}
 """
 
+
+def make(connection: Connection, offers: Sequence[tuple[str, str, int]]) -> None:
+    """Insert *offers*, given as (group, queue, priority), and notify the workers of these queues."""
+    groups, queue_names, priorities = map(list, zip(*offers, strict=True))
+    fetch(connection, MAKE_SQL, {"groups": groups, "queue_names": queue_names, "priorities": priorities})
+
+
 # The oldest offer of each queue that the caller serves. A paused queue accumulates offers, so the recursion reads only
 # one index entry per queue.
 OLDEST_OFFERS_SQL = """
@@ -68,16 +75,6 @@ WITH accepted AS (
 INSERT INTO django_pgqueue_lanecall (lane, due_at) SELECT lane, clock_timestamp() FROM accepted
 """
 
-EXPIRE_SQL = f"""
-UPDATE django_pgqueue_laneoffer SET made_at = made_at - interval '{OFFER_SECONDS} s'
-"""
-
-
-def make(connection: Connection, offers: Sequence[tuple[str, str, int]]) -> None:
-    """Insert *offers*, given as (group, queue, priority), and notify the workers of these queues."""
-    groups, queue_names, priorities = map(list, zip(*offers, strict=True))
-    fetch(connection, MAKE_SQL, {"groups": groups, "queue_names": queue_names, "priorities": priorities})
-
 
 def accept(
     connection: Connection,
@@ -97,6 +94,11 @@ def accept(
 def served(queue_names: Iterable[str] | None, excluded: Iterable[str]) -> dict[str, Any]:
     """Return the parameters of OLDEST_OFFERS_SQL."""
     return {"queues": list(excluded if queue_names is None else queue_names), "are_served": queue_names is not None}
+
+
+EXPIRE_SQL = f"""
+UPDATE django_pgqueue_laneoffer SET made_at = made_at - interval '{OFFER_SECONDS} s'
+"""
 
 
 def expire(connection: Connection) -> bool:

@@ -11,6 +11,20 @@ from django_pgqueue.db.notifications import notify_queues_sql
 
 from ..workers import IS_NEWER
 
+
+class LiveJob(NamedTuple):
+    """The columns that determine a job's group. *args* and *kwargs* are JSON; *version* is the row's ``xmin``."""
+
+    id: int
+    task_path: str
+    queue_name: str
+    args: str
+    kwargs: str
+    group: Group | None
+    version: str = ""
+    arg_types: str | None = None
+
+
 # The queues served by live workers that started after this one.
 NEWER_WORKERS_SQL = f"""
 SELECT serves::text
@@ -18,6 +32,14 @@ SELECT serves::text
  WHERE backend = %(backend)s
    AND {IS_NEWER}
 """
+
+
+def newer_workers(connection: Connection, backend: str, name: str) -> list[dict[str, list[str]]]:
+    """Return the queues of each live worker that started after the worker *name*, as ``Queues.of`` takes them."""
+    return [
+        json.loads(serves) for (serves,) in fetch(connection, NEWER_WORKERS_SQL, {"backend": backend, "worker": name})
+    ]
+
 
 _COLUMNS = """id, task_path, queue_name, args::text, kwargs::text, arg_types::text,
            lane, lane_limit, lane_rate, lane_seconds, lane_waits, xmin::text"""
@@ -56,6 +78,23 @@ SELECT name, position, job.*
  ORDER BY position
 """
 
+
+def rate_limited(connection: Connection, after: str, limit: int) -> tuple[list[LiveJob], str | None]:
+    """
+    Return the next jobs of the *limit* rate-limited groups that sort after *after*.
+
+    Also return the last of these groups, or ``None`` if there are no more.
+    """
+    jobs = []
+    last_group = None
+    for name, position, job_id, *columns in fetch(connection, RATE_LIMITED_SQL, {"after": after, "limit": limit}):
+        if job_id is not None:
+            jobs.append(_live_job([job_id, *columns]))
+        if position == limit:
+            last_group = name
+    return jobs, last_group
+
+
 # task_path isn't indexed, so this reads all live jobs, each status through its own partial index.
 SAME_LIMITS_SQL = """
 SELECT id
@@ -74,13 +113,32 @@ SELECT id
  ORDER BY id
 """
 
+
+def with_same_limits(connection: Connection, job: LiveJob) -> list[int]:
+    """Return the ids of the live jobs with the same task and limits as *job*."""
+    parameters = {"task_path": job.task_path, **Keys(group=job.group).columns}
+    return [job_id for (job_id,) in fetch(connection, SAME_LIMITS_SQL, parameters)]
+
+
 RUNNING_SQL = """
 SELECT id FROM django_pgqueue_job WHERE status = 'running' AND task_path = ANY(%(task_paths)s::text[])
 """
 
+
+def running(connection: Connection, jobs: Sequence[LiveJob]) -> list[int]:
+    """Return the ids of the running jobs that have the same task as one of *jobs*."""
+    return [job_id for (job_id,) in fetch(connection, RUNNING_SQL, {"task_paths": [job.task_path for job in jobs]})]
+
+
 READ_SQL = f"""
 SELECT {_COLUMNS} FROM django_pgqueue_job WHERE id = ANY(%(ids)s::bigint[]) AND finished_at IS NULL
 """
+
+
+def read(connection: Connection, ids: Sequence[int]) -> list[LiveJob]:
+    """Return the live jobs among *ids*."""
+    return [_live_job(row) for row in fetch(connection, READ_SQL, {"ids": list(ids)})]
+
 
 # Store the new group and limits. A pending job is blocked until it fits them, unless an operator forced its start or it
 # is a retry in an ordered group. If such a retry was waiting for the old rate, it becomes due now, and the trigger
@@ -129,58 +187,6 @@ WITH updated AS (
 ), notified AS ({notify_queues_sql("updated")})
 SELECT id, (SELECT count(*) FROM notified) FROM updated
 """
-
-
-class LiveJob(NamedTuple):
-    """The columns that determine a job's group. *args* and *kwargs* are JSON; *version* is the row's ``xmin``."""
-
-    id: int
-    task_path: str
-    queue_name: str
-    args: str
-    kwargs: str
-    group: Group | None
-    version: str = ""
-    arg_types: str | None = None
-
-
-def newer_workers(connection: Connection, backend: str, name: str) -> list[dict[str, list[str]]]:
-    """Return the queues of each live worker that started after the worker *name*, as ``Queues.of`` takes them."""
-    return [
-        json.loads(serves) for (serves,) in fetch(connection, NEWER_WORKERS_SQL, {"backend": backend, "worker": name})
-    ]
-
-
-def rate_limited(connection: Connection, after: str, limit: int) -> tuple[list[LiveJob], str | None]:
-    """
-    Return the next jobs of the *limit* rate-limited groups that sort after *after*.
-
-    Also return the last of these groups, or ``None`` if there are no more.
-    """
-    jobs = []
-    last_group = None
-    for name, position, job_id, *columns in fetch(connection, RATE_LIMITED_SQL, {"after": after, "limit": limit}):
-        if job_id is not None:
-            jobs.append(_live_job([job_id, *columns]))
-        if position == limit:
-            last_group = name
-    return jobs, last_group
-
-
-def with_same_limits(connection: Connection, job: LiveJob) -> list[int]:
-    """Return the ids of the live jobs with the same task and limits as *job*."""
-    parameters = {"task_path": job.task_path, **Keys(group=job.group).columns}
-    return [job_id for (job_id,) in fetch(connection, SAME_LIMITS_SQL, parameters)]
-
-
-def running(connection: Connection, jobs: Sequence[LiveJob]) -> list[int]:
-    """Return the ids of the running jobs that have the same task as one of *jobs*."""
-    return [job_id for (job_id,) in fetch(connection, RUNNING_SQL, {"task_paths": [job.task_path for job in jobs]})]
-
-
-def read(connection: Connection, ids: Sequence[int]) -> list[LiveJob]:
-    """Return the live jobs among *ids*."""
-    return [_live_job(row) for row in fetch(connection, READ_SQL, {"ids": list(ids)})]
 
 
 def update(connection: Connection, jobs: Sequence[LiveJob]) -> set[int]:

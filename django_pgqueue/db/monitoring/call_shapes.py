@@ -4,6 +4,24 @@ from typing import NamedTuple
 
 from django_pgqueue.db.base import Connection, execute, fetch
 
+SAMPLE_LIMIT = 20_000
+
+
+class CallShape(NamedTuple):
+    """
+    A call signature: the number of *positional* arguments and the *names* of the keyword arguments.
+
+    *jobs* is the number of jobs that use it, and *job_id* is the first of them.
+    """
+
+    task_path: str
+    positional: int
+    names: list[str]
+    job_id: int
+    jobs: int
+    backend: str
+
+
 # To bound the cost on a large table, this reads only the first live jobs of each status in index order, and the newest.
 LIVE_JOBS_SAMPLE = """
     (SELECT {columns}
@@ -24,23 +42,6 @@ LIVE_JOBS_SAMPLE = """
        FROM (SELECT * FROM django_pgqueue_job ORDER BY id DESC LIMIT %(limit)s) AS newest
       WHERE status IN ('pending', 'blocked', 'held', 'running'))
 """
-SAMPLE_LIMIT = 20_000
-
-
-class CallShape(NamedTuple):
-    """
-    A call signature: the number of *positional* arguments and the *names* of the keyword arguments.
-
-    *jobs* is the number of jobs that use it, and *job_id* is the first of them.
-    """
-
-    task_path: str
-    positional: int
-    names: list[str]
-    job_id: int
-    jobs: int
-    backend: str
-
 
 _CALL_COLUMNS = "id, backend, task_path, args, kwargs"
 # The call signatures of live jobs, without the values. A job can be in the sample twice. Duplicates are removed by ID,

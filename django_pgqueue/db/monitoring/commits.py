@@ -12,6 +12,14 @@ from django_pgqueue.db.base import Connection, as_login_role, fetch
 
 HANGING_SECONDS = 10.0  # A worker gives up on a statement soon after this.
 
+
+class Hanging(NamedTuple):
+    """A commit has waited *seconds* for the synchronous *standby_names*, or for the disk if those are ``None``."""
+
+    seconds: float
+    standby_names: str | None
+
+
 ROLE_SQL = """
 SELECT has_table_privilege(session_user, 'pg_stat_activity', 'SELECT')
            AND has_function_privilege(session_user, 'pg_stat_get_activity(int)', 'EXECUTE')
@@ -38,13 +46,6 @@ SELECT date_part('epoch', clock_timestamp() - query_start),
  ORDER BY query_start
  LIMIT 1
 """
-
-
-class Hanging(NamedTuple):
-    """A commit has waited *seconds* for the synchronous *standby_names*, or for the disk if those are ``None``."""
-
-    seconds: float
-    standby_names: str | None
 
 
 def oldest_hanging(connection: Connection) -> Hanging | None:

@@ -11,6 +11,24 @@ from typing import NamedTuple
 from django_pgqueue.core.names import IS_BELL_SESSION_SQL
 from django_pgqueue.db.base import Connection, fetch
 
+
+class Session(NamedTuple):
+    """A server session. *seconds* is the age of its transaction. A *pid* of 0 denotes a prepared transaction."""
+
+    pid: int
+    application_name: str = ""
+    state: str | None = None
+    seconds: float | None = None
+
+
+class Wait(NamedTuple):
+    """The sessions named in *waiting* have been blocked for up to *seconds* by *holder*, the root blocker."""
+
+    holder: Session
+    waiting: list[str]
+    seconds: float
+
+
 # A worker's 'pgqueue bell' session waits for the advisory locks of `db.notifications` while another worker holds them,
 # which is normal. No other worker session waits longer than half a second.
 WAITS_SQL = f"""
@@ -31,42 +49,6 @@ SELECT waiting.pid, session.application_name, EXTRACT(EPOCH FROM clock_timestamp
  ORDER BY waiting.since
 """
 
-SESSIONS_SQL = """
-SELECT pid, application_name, state, EXTRACT(EPOCH FROM clock_timestamp() - xact_start)::float8
-  FROM pg_stat_activity
- WHERE pid = ANY(%(pids)s::int[])
-"""
-
-# Only ACCESS EXCLUSIVE blocks reads. A pending request for it does so too, because later requests queue behind it.
-LOCKERS_SQL = """
-SELECT COALESCE(pid, 0),
-       bool_or(mode = 'AccessExclusiveLock' AND relation IN (
-           SELECT oid FROM pg_class WHERE starts_with(relname, 'django_pgqueue_') AND pg_table_is_visible(oid)
-       )),
-       CASE WHEN bool_and(granted) THEN '{}' ELSE pg_blocking_pids(pid) END
-  FROM pg_locks
- WHERE database = (SELECT oid FROM pg_database WHERE datname = current_database())
-    OR NOT granted
- GROUP BY pid
-"""
-
-
-class Session(NamedTuple):
-    """A server session. *seconds* is the age of its transaction. A *pid* of 0 denotes a prepared transaction."""
-
-    pid: int
-    application_name: str = ""
-    state: str | None = None
-    seconds: float | None = None
-
-
-class Wait(NamedTuple):
-    """The sessions named in *waiting* have been blocked for up to *seconds* by *holder*, the root blocker."""
-
-    holder: Session
-    waiting: list[str]
-    seconds: float
-
 
 def waits(connection: Connection, longer_than: float) -> list[Wait]:
     """Return the lock waits of more than *longer_than* seconds, grouped by root blocker, most waiters first."""
@@ -86,6 +68,20 @@ def waits(connection: Connection, longer_than: float) -> list[Wait]:
     return sorted(result, key=lambda wait: -len(wait.waiting))
 
 
+# Only ACCESS EXCLUSIVE blocks reads. A pending request for it does so too, because later requests queue behind it.
+LOCKERS_SQL = """
+SELECT COALESCE(pid, 0),
+       bool_or(mode = 'AccessExclusiveLock' AND relation IN (
+           SELECT oid FROM pg_class WHERE starts_with(relname, 'django_pgqueue_') AND pg_table_is_visible(oid)
+       )),
+       CASE WHEN bool_and(granted) THEN '{}' ELSE pg_blocking_pids(pid) END
+  FROM pg_locks
+ WHERE database = (SELECT oid FROM pg_database WHERE datname = current_database())
+    OR NOT granted
+ GROUP BY pid
+"""
+
+
 def table_lockers(connection: Connection) -> list[Session]:
     """Return the root blockers that keep other sessions from reading the queue's tables."""
     rows = fetch(connection, LOCKERS_SQL, {})
@@ -93,6 +89,13 @@ def table_lockers(connection: Connection) -> list[Session]:
     lockers = [pid for pid, is_locker, _ in rows if is_locker]
     pids = {holder for pid in lockers for holder in (_first_holders(pid, blockers) if pid in blockers else {pid})}
     return sessions(connection, pids)
+
+
+SESSIONS_SQL = """
+SELECT pid, application_name, state, EXTRACT(EPOCH FROM clock_timestamp() - xact_start)::float8
+  FROM pg_stat_activity
+ WHERE pid = ANY(%(pids)s::int[])
+"""
 
 
 def sessions(connection: Connection, pids: Collection[int]) -> list[Session]:

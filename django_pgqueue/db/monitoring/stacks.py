@@ -19,12 +19,6 @@ POLL_SECONDS = 0.05
 
 REQUEST_SQL = "SELECT pg_notify(%(channel)s, %(request)s)"
 
-ANSWER_SQL = """
-UPDATE django_pgqueue_worker
-   SET stack = jsonb_build_object('token', %(token)s::text, 'text', %(text)s::text)
- WHERE name = %(worker)s
-"""
-
 # The worker table is small and needs no index. Reading the response clears it.
 TAKE_SQL = """
 WITH answered AS (
@@ -62,6 +56,13 @@ def parse_request(payload: str) -> tuple[int, str]:
         case {"job": int(job_id), "token": str(token)}:
             return job_id, token
     raise ValueError(f"Invalid stack request: {payload!r}")
+
+
+ANSWER_SQL = """
+UPDATE django_pgqueue_worker
+   SET stack = jsonb_build_object('token', %(token)s::text, 'text', %(text)s::text)
+ WHERE name = %(worker)s
+"""
 
 
 def answer(connection: Connection, worker: str, token: str, text: str) -> None:

@@ -12,8 +12,6 @@ from django_pgqueue.exceptions import UnknownSchema
 from . import packages
 from .ownership import KEY
 
-SCHEMA_EXISTS_SQL = "EXISTS (SELECT FROM pg_catalog.pg_namespace WHERE nspname = %s::text)"
-
 
 def select(schema: str | None) -> None:
     """
@@ -29,6 +27,9 @@ def select(schema: str | None) -> None:
             f"The schema {schema!r} in the job's metadata[{KEY!r}] doesn't exist. Was it deleted or renamed?"
         )
     package.activate(schema, tenant)
+
+
+SCHEMA_EXISTS_SQL = "EXISTS (SELECT FROM pg_catalog.pg_namespace WHERE nspname = %s::text)"
 
 
 def _tenant_with_schema(package: packages.Package, schema: str) -> Any:
