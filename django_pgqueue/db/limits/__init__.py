@@ -12,5 +12,5 @@ handle special cases:
     blocked_jobs  the admin and the health check explain why a job is waiting
 
 In the schema, a concurrency group is a ``lane``, an admission check is a ``lanecall``, and a scan cursor is a
-``lanefloor``.
+``lanefloor``. `db.check_kinds` names the kinds of admission check.
 """

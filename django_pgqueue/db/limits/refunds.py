@@ -4,8 +4,7 @@ from collections.abc import Sequence
 
 from django_pgqueue.core.outcomes import Outcome, is_unstarted
 from django_pgqueue.db.base import Connection, change
-
-from .state import KEEPS_CAPACITY
+from django_pgqueue.db.check_kinds import ENDS_WITH_LEASE, IS_START, KEEPS_CAPACITY
 
 
 def refund_sql(claims: str) -> str:
@@ -20,7 +19,7 @@ def refund_sql(claims: str) -> str:
             SELECT (
                        SELECT id
                          FROM django_pgqueue_lanecall
-                        WHERE job_id = claim.id AND is_start AND started_at >= claim.claimed_at
+                        WHERE job_id = claim.id AND {IS_START} AND started_at >= claim.claimed_at
                         ORDER BY started_at
                         LIMIT 1
                    )
@@ -30,7 +29,7 @@ def refund_sql(claims: str) -> str:
 
 
 # A job that is cancelled or deleted while running keeps its capacity reserved until its lease expires, or until its
-# worker runs this statement. The upper bound spares the row with which a failed job stops its ordered group.
+# worker runs this statement.
 FREE_RESERVED_SQL = f"""
 WITH vacated AS (
     UPDATE django_pgqueue_lanecall
@@ -38,7 +37,7 @@ WITH vacated AS (
      WHERE job_id = ANY(%(ids)s::bigint[])
        AND {KEEPS_CAPACITY}
        AND job_id || ':' || claim_version = ANY(%(claims)s::text[])
-       AND due_at BETWEEN clock_timestamp() + interval '1 us' AND clock_timestamp() + interval '1000 years'
+       AND {ENDS_WITH_LEASE}
     RETURNING job_id AS id, claim_version, started_at AS claimed_at
 )
 {refund_sql("vacated WHERE id || ':' || claim_version = ANY(%(unstarted)s::text[])")}

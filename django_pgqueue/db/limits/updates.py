@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 from django_pgqueue.core.jsonb import dump_jsonb
 from django_pgqueue.core.keys import Group, Keys
 from django_pgqueue.db.base import Connection, fetch
+from django_pgqueue.db.check_kinds import IS_START
 from django_pgqueue.db.notifications import notify_queues_sql
 
 from ..workers import IS_NEWER
@@ -50,7 +51,7 @@ WITH RECURSIVE lane AS (
     (
         SELECT lane AS name, 1 AS position
           FROM django_pgqueue_lanecall
-         WHERE is_start AND lane > %(after)s
+         WHERE {IS_START} AND lane > %(after)s
          ORDER BY lane
          LIMIT 1
     )
@@ -58,7 +59,7 @@ WITH RECURSIVE lane AS (
     SELECT following.lane, position + 1
       FROM lane
      CROSS JOIN LATERAL (
-            SELECT lane FROM django_pgqueue_lanecall WHERE is_start AND lane > name ORDER BY lane LIMIT 1
+            SELECT lane FROM django_pgqueue_lanecall WHERE {IS_START} AND lane > name ORDER BY lane LIMIT 1
          ) AS following
      WHERE position < %(limit)s
 )
@@ -160,7 +161,7 @@ WITH updated AS (
                            THEN GREATEST(available_at, clock_timestamp())
                            WHEN is_retry AND EXISTS (
                                SELECT FROM django_pgqueue_lanecall
-                                WHERE lane = job.lane AND is_start
+                                WHERE lane = job.lane AND {IS_START}
                                   AND available_at IN (due_at, started_at + make_interval(secs => job.lane_seconds))
                            ) THEN clock_timestamp()
                            ELSE available_at END
