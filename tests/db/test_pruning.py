@@ -23,6 +23,7 @@ def remaining():
 
 
 def depend(job_id, on):
+    update(job_id, on_dependency_failure="cancel")  # as for every job that is enqueued with dependencies
     JobDependency.objects.create(job_id=job_id, depends_on_id=on)
 
 
