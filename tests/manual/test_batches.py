@@ -32,14 +32,12 @@ def import_row(upload_id, row):
 def send_report(text):
     Mark.objects.create(note=f"report {text}")
 """,
+    "def fetch_rows(): ...": 'def fetch_rows(): return ["slow feed"]',
 }
 PROJECT = """
 from django.db import connection
 from django_pgqueue import Fail
 from tests.support.app.models import Mark
-
-def fetch_rows():
-    return ["slow feed"]
 
 @task(priority=100)
 def view(name, *args):
