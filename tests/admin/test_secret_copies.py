@@ -4,7 +4,9 @@ import json
 from html import unescape
 
 import pytest
+from django.views.decorators.debug import sensitive_variables
 
+from django_pgqueue.core.masking import Masker
 from django_pgqueue.models import Effect, Job, Schedule
 from django_pgqueue.models.calls import Call
 from django_pgqueue.testing import run_jobs
@@ -152,3 +154,14 @@ def test_an_effects_result_has_no_copy_of_its_own_secret_and_its_key_stays(admin
 
     assert FIRST not in page
     assert "https://example.com/?t=********" in page and "upload:reports/7.pdf" in page
+
+
+def test_a_declared_secret_has_copies_even_if_its_name_is_that_of_an_id_or_a_key():
+    masker = Masker(sensitive_variables("tax_id", "door_key")(lambda tax_id, door_key: None))
+    masker.mask_argument(4711, "tax_id"), masker.mask_argument("Open", "door_key")
+
+    assert masker.scrub_value([4711, {"Open": 1}]) == ["********", {"******** #1": 1}]
+
+
+def test_a_flag_is_no_copy_of_a_secret_that_spells_it():
+    assert Call(greet.module_path, ["True", [True]], {}).args == ["********", [True]]
