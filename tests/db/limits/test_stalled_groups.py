@@ -7,7 +7,7 @@ from django_pgqueue.db.base import PLANNER_SETTINGS_SQL
 from django_pgqueue.db.limits import blocked_jobs
 from django_pgqueue.overrides import override_limit
 from tests.support.helpers import run_sql
-from tests.support.jobs import enqueue_in, member
+from tests.support.jobs import enqueue_in, insert, member
 from tests.support.limits import RATE, add_start
 from tests.support.plans import EXPLAIN, Plan
 from tests.support.rows import HOUR, ago, from_now
@@ -41,6 +41,16 @@ def test_a_group_that_waits_for_a_retry_is_stalled_only_if_that_is_overdue(is_ov
     job_id = member(RATE, available_at=ago(3 * HOUR))
 
     assert waiting_ids() == ([job_id] if is_overdue else [])
+
+
+def test_only_a_check_that_stops_an_order_names_the_holder():
+    member(RATE, available_at=ago(HOUR))
+    add_start(RATE, is_start=False, job_id=insert("cancelled"), claim_version=1)
+    override_limit(RATE.name, max_running=1)
+
+    [group], _ = blocked_jobs.stalled_groups(connection, 60)
+
+    assert group.holder_id is None
 
 
 @pytest.mark.parametrize("state", ["idle", "has a due job", "is at its rate", "is paused"])
