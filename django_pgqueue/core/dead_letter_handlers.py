@@ -16,6 +16,8 @@ from contextlib import suppress
 from inspect import Parameter
 from typing import Any, NamedTuple
 
+from django.tasks.base import Task
+
 from .masking import ALL, sensitive_variables_of
 from .serialization import layer_signatures
 from .task_options import TaskWithOptions, options_of
@@ -64,7 +66,7 @@ def validate(task: TaskWithOptions) -> None:
     """Raise ``ValueError`` unless the handler of *task* can take every call of it, and hides the same secrets."""
     if (handler := task.on_dead_letter) is None:
         return
-    if not isinstance(handler, TaskWithOptions) or handler.module_path == task.module_path:
+    if not isinstance(handler, Task) or handler.module_path == task.module_path:
         raise ValueError(f"on_dead_letter must be another task, not {handler!r:.80}.")
     name = f"its handler {handler.name}()"
     defined: object = getattr(sys.modules.get(handler.func.__module__), handler.name, None)
@@ -72,7 +74,7 @@ def validate(task: TaskWithOptions) -> None:
         raise ValueError(f"{name} must be the task that its module defines. Give it options there, not with using().")
     if handler.backend != task.backend:
         raise ValueError(f"{name} must have the same backend.")
-    if refused := [option for option in REFUSED_OPTIONS if getattr(handler, option) is not None]:
+    if refused := [option for option in REFUSED_OPTIONS if getattr(options_of(handler), option) is not None]:
         raise ValueError(f"{name} cannot have {refused[0]}. Let it enqueue a task that does.")
     own, its = _parameters(task), _parameters(handler)
     if own != its:  # Masking and erasure need the arguments' names.
@@ -82,7 +84,7 @@ def validate(task: TaskWithOptions) -> None:
         raise ValueError(f"{name} needs @sensitive_variables({names}), or the admin could show secrets.")
 
 
-def _parameters(task: TaskWithOptions) -> list[Parameter]:
+def _parameters(task: Task) -> list[Parameter]:
     """Return the parameters by which a call is masked: those of the outermost function that names any."""
     parameters: list[Parameter] = []
     for signature in layer_signatures(task.func):

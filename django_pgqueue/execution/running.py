@@ -20,7 +20,7 @@ from django_pgqueue.core.backoff import Backoff
 from django_pgqueue.core.context import Context, JobChanges
 from django_pgqueue.core.dead_letter_handlers import DeadLetter
 from django_pgqueue.core.job_result import JobResult, Progress
-from django_pgqueue.core.outcomes import ClaimedJob, Failed, Outcome, Retried, Succeeded
+from django_pgqueue.core.outcomes import ClaimedJob, Failed, Outcome, Retried, Snoozed, Succeeded
 from django_pgqueue.core.task_options import options_of
 from django_pgqueue.db import tenants
 from django_pgqueue.db.claim import EarlierAttempt
@@ -29,6 +29,7 @@ from . import job_updates, middleware, results, verdict
 from .connections.early_release import releasing_connections
 from .current import REPORTS_ON, CurrentAttempt, Origin, current, followed_tasks
 from .executor import DIRECT_EXECUTOR, Executor
+from .masking import without_secrets
 from .quota_use import QuotaUse
 from .task_settings import backend_of, is_async, is_awaitable
 
@@ -272,6 +273,8 @@ class RunningAttempt:
             self._quotas.attempt_failed()
         if self._updated:
             job_updates.repeat_in_test(self._database, self.job.claim, self._updated)
+            if isinstance(outcome, Snoozed):  # The reason may quote a secret that the task has just replaced.
+                outcome = replace(outcome, reason=without_secrets(outcome.reason, self.job))
         if error is not None and isinstance(outcome, Retried | Failed) and (lines := self.executor.captured_log()):
             outcome = replace(outcome, error=replace(outcome.error, log=lines))
         return FinishedAttempt(self.job, outcome, self, error, time.monotonic() - self.started_at, is_finalized)

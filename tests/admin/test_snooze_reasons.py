@@ -9,7 +9,7 @@ from django_pgqueue.db.finalize import finalize
 from django_pgqueue.models import Job
 from django_pgqueue.testing import advance_time, run_jobs
 from tests.support.admin_pages import LIST, page_of
-from tests.support.app.handler_tasks import REPAIRED, await_export
+from tests.support.app.handler_tasks import REPAIRED, await_export, renew_token
 from tests.support.app.models import Mark
 from tests.support.helpers import claim_one
 from tests.support.jobs import enqueue_jobs
@@ -36,6 +36,13 @@ def test_the_reason_is_masked_and_escaped(shown):
     assert all("Snoozed: The &lt;export&gt; for ******** isn&#x27;t ready." in page for page in pages)
     assert all("Snoozed: The <export> for ******** isn't ready." in text for text in (one, listed))
     assert not any("Kx81mQ7zR2" in text for text in shown())
+
+
+def test_a_secret_that_the_task_has_replaced_is_masked_too(viewer):
+    renew_token.enqueue("old-t0ken")
+    run_jobs()
+
+    assert "Snoozed: ******** has expired." in viewer.get(LIST).text
 
 
 def test_it_is_neither_an_error_nor_progress(job):

@@ -5,6 +5,7 @@ from datetime import date
 
 import pytest
 from django.db import connection, transaction
+from django.tasks import task as django_task
 from django.views.decorators.debug import sensitive_variables
 
 from django_pgqueue import DeadLetter, task
@@ -13,7 +14,7 @@ from django_pgqueue.execution import attempt
 from django_pgqueue.models import DeferredCall, Job, Schedule
 from django_pgqueue.tasks import InvalidTaskOption
 from django_pgqueue.testing import advance_time, run_jobs
-from tests.support.admin_pages import facts_of, page_of, text_of
+from tests.support.admin_pages import facts_of, page_of, shown_ids, text_of
 from tests.support.app import handler_tasks, tasks
 from tests.support.app.handler_tasks import REPAIRED, handle, work
 from tests.support.app.models import Mark
@@ -277,6 +278,16 @@ class TestRequeue:
 
         assert handled() == [f"handled {job.pk} KeyError"]
 
+    def test_a_handler_that_an_outage_has_stopped_goes_on(self):
+        job = dead_letter("outage")
+        Job.objects.settle([attempt.run(claim_one(), None).outcome])
+
+        job.requeue()
+        succeed_and_delete(job)
+        advance_time("1h")
+
+        assert handled() == [f"handled {job.pk} KeyError"]
+
     def test_a_failed_handler_that_is_requeued_with_its_job_does_not_start_again(self):
         job = dead_letter("stubborn")
         handlers().update(max_attempts=1)
@@ -382,13 +393,21 @@ class TestDisplay:
         assert all("Quoting: ******** and ******** were refused" in text for text in texts)
         assert not any("4111-1111" in text or "saved-t0ken" in text for text in texts)
 
-    def test_the_guides_erasure_deletes_it(self, pgqueue):
-        dead_letter("ann")
+    @pytest.mark.parametrize("search", ["how=position", "row=9"], ids=["an argument", "saved metadata"])
+    def test_the_guides_erasure_deletes_it(self, pgqueue, search):
+        dead_letter("position")
 
-        pgqueue("cancel", "--search", "how=ann")
-        pgqueue("prune", "--search", "how=ann", "--status", "done,failed,cancelled", "--older-than", "0s")
+        pgqueue("cancel", "--search", search)
+        pgqueue("prune", "--search", search, "--status", "done,failed,cancelled", "--older-than", "0s")
 
         assert not Job.objects.exists()
+
+    @pytest.mark.parametrize(("search", "found"), [("refused", 2), ("saved-t0ken", 0), ("4111-1111", 0)])
+    def test_a_search_finds_it_by_the_error_but_not_by_a_secret(self, viewer, search, found):
+        handler_tasks.charge.enqueue("4111-1111")
+        Job.objects.settle([attempt.run(claim_one(), None).outcome])
+
+        assert len(shown_ids(viewer.get("/admin/django_pgqueue/job/", {"q": search}))) == found
 
 
 def plain(order_id, note=""): ...
@@ -455,3 +474,11 @@ def test_a_handler_that_cannot_work_is_refused_where_the_task_is_defined(functio
 def test_a_handler_of_another_backend_is_refused():
     with pytest.raises(InvalidTaskOption, match="the same backend"):
         task(plain, on_dead_letter=fitting, backend="other")
+
+
+def test_djangos_own_task_can_be_a_handler_on_another_backend(settings, monkeypatch):
+    settings.TASKS = {"default": {"BACKEND": "django.tasks.backends.immediate.ImmediateBackend"}}
+    handler = django_task(handler_tasks.handle_plainly.func)
+    monkeypatch.setattr(handler_tasks, "handle_plainly", handler)
+
+    assert task(handler_tasks.ship, on_dead_letter=handler).on_dead_letter is handler

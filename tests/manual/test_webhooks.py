@@ -1,5 +1,7 @@
 """Follow the recipe for webhooks."""
 
+from unittest import mock
+
 import pytest
 
 from django_pgqueue.models import Job
@@ -36,6 +38,16 @@ class TestWebhooks:
         ("provider", PROVIDER),
         ("webhooks", block_with("howto/patterns.md", "# shop/webhooks.py").text),
     )
+
+    def test_occasional_errors_in_a_backlog_do_not_add_up(self, shop):
+        endpoint = shop.models.Endpoint.objects.create(url="flaky")
+        shop.models.Event.objects.bulk_create(shop.models.Event(endpoint=endpoint, payload=n) for n in range(12))
+        shop.provider.post = mock.Mock(side_effect=[ConnectionError, None] * 12)
+
+        shop.webhooks.enable(endpoint)
+        advance_time("1h")
+
+        assert not shop.models.Event.objects.exists()
 
     def test_an_endpoint_is_disabled_without_losing_or_reordering_events_or_failing_health(self, shop):
         broken, working = (shop.models.Endpoint.objects.create(url=url) for url in ("broken", "working"))

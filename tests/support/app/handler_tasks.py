@@ -4,9 +4,10 @@ import os
 import time
 
 from django.db import connection
+from django.tasks import task as django_task
 from django.views.decorators.debug import sensitive_variables
 
-from django_pgqueue import Cancel, Fail, Snooze, task
+from django_pgqueue import Cancel, Fail, Snooze, Unavailable, task
 from django_pgqueue.exceptions import Hold
 
 from .models import Mark
@@ -18,6 +19,8 @@ REPAIRED = "repaired"  # With a mark of this name, `work` succeeds.
 def handle(context, how, when=None):
     if how == "stubborn" and context.attempt == 1:
         raise OSError("The handler fails too.")
+    if how == "outage" and not Mark.objects.filter(note=REPAIRED).exists():
+        raise Unavailable("The provider is down.")
     failure = context.dead_letter
     Mark.objects.create(note=f"handled {failure.job_id} {failure.error_class.rpartition('.')[2]}")
     return [how, when, context.metadata, failure._asdict()]
@@ -91,3 +94,18 @@ def await_export(api_key):
     if Mark.objects.filter(note=REPAIRED).exists():
         raise OSError("The export is broken.")
     raise Snooze("1h", f"The <export> for {api_key} isn't ready.\0")
+
+
+@task(takes_context=True)
+def renew_token(context, token):
+    context.update_job(args=["new-t0ken"])
+    raise Snooze("1h", f"{token} has expired.")
+
+
+@django_task
+def handle_plainly(order_id):
+    pass
+
+
+def ship(order_id):
+    pass
