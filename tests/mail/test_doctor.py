@@ -5,6 +5,8 @@ from datetime import timedelta
 import pytest
 from django.core import mail
 from django.core.checks import run_checks
+from django.core.mail.backends.smtp import EmailBackend
+from django.db import connection
 from django.test.utils import override_settings
 from django.utils import timezone
 
@@ -12,6 +14,7 @@ from django_pgqueue.models import Job, JobAttempt
 from django_pgqueue.monitoring.doctor import examine
 from django_pgqueue.testing import run_jobs
 from tests.support.app import mail_tasks
+from tests.support.helpers import run_sql
 from tests.support.smtp import HANG
 
 from .helpers import ADA, APP, SMTP, mail_jobs, mail_settings, queued
@@ -22,6 +25,11 @@ pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("smtp")]
 def findings(code):
     messages = run_checks(tags=["pgqueue_doctor"], include_deployment_checks=True)
     return [each.msg for each in messages if each.id == f"django_pgqueue_mail.{code}"]
+
+
+class PerTenant(EmailBackend):
+    def __init__(self, **options):
+        super().__init__(port=connection.tenant.smtp_port, **options)
 
 
 class TestBackends:
@@ -36,6 +44,12 @@ class TestBackends:
 
         assert "because its backend raises" in output and "use_ssl" in output.lower()
         assert [each for each in messages if each.id.startswith("django_pgqueue_mail")] == []
+
+    def test_one_that_needs_a_tenant_is_only_mentioned(self, smtp):
+        with override_settings(**mail_settings(smtp.port, f"{__name__}.PerTenant")):
+            severities = {each.kind: each.severity for each in examine("default") if "_mail." in each.kind}
+
+        assert severities == {"django_pgqueue_mail.I001": "info"}
 
     @pytest.mark.mailers
     @pytest.mark.parametrize(
@@ -151,6 +165,13 @@ class TestSilentServer:
 
         sent(0, using="bulk")
         assert findings("W001") == []
+
+    def test_a_role_that_cannot_read_the_attempts_passes(self):
+        timed_out(0, after=600)
+        run_sql("CREATE ROLE pgqueue_only_enqueues; SET LOCAL ROLE pgqueue_only_enqueues")
+
+        assert findings("W001") == []
+        run_sql("RESET ROLE")
 
     def test_only_the_jobs_database_is_read(self):
         timed_out(0, after=600)

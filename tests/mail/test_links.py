@@ -8,7 +8,7 @@ from django.core import mail
 from django.core.mail.backends.base import BaseEmailBackend
 from django.test.utils import override_settings
 
-from django_pgqueue import Fail
+from django_pgqueue import Cancel, Fail, Retry, Snooze, Unavailable
 from django_pgqueue.testing import run_jobs
 from tests.support.admin_pages import LIST, OVERVIEW, page_of
 from tests.support.helpers import run_sql
@@ -130,3 +130,24 @@ def test_a_backends_error_does_not_quote_it_either(smtp, monkeypatch, caplog, er
     assert SECRET not in stored_rows() + caplog.text
     assert "The provider has refused it." in error
     assert other_error == f"{error_class.__name__}: The provider has refused it."
+
+
+@pytest.mark.parametrize(
+    ("error", "outcome"),
+    [
+        (Cancel(), ("cancelled", 1, False)),
+        (Unavailable(), ("pending", 0, False)),
+        (Snooze("2d"), ("pending", 0, True)),
+        (Retry("2d"), ("pending", 1, True)),
+    ],
+    ids=lambda each: type(each).__name__,
+)
+def test_the_outcome_that_a_backend_chooses_stays(smtp, monkeypatch, error, outcome):
+    monkeypatch.setattr(Provider, "error_class", lambda self, text: error)
+
+    with override_settings(**mail_settings(smtp.port, f"{__name__}.Provider")):
+        error_for(reset())
+
+    job = mail_jobs().get()
+    assert (job.status, job.attempts, (job.available_at - job.created_at).days > 0) == outcome
+    assert SECRET not in stored_rows()

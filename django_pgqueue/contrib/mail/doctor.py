@@ -12,11 +12,13 @@ from typing import Any, NamedTuple
 
 from django.apps import apps
 from django.core import mail
-from django.core.checks import CheckMessage, Error, Tags, Warning, register
+from django.core.checks import CheckMessage, Error, Info, Tags, Warning, register
+from django.core.exceptions import ImproperlyConfigured
 from django.db import connections
 from django.db.models import Max, Q
 from django.db.models.fields.json import KeyTextTransform
 from django.db.models.functions import Now
+from django.tasks.exceptions import InvalidTask
 
 from django_pgqueue import PgQueueBackend
 from django_pgqueue.models import Job, JobAttempt
@@ -43,8 +45,12 @@ def check_backends_can_be_built(**kwargs: Any) -> list[CheckMessage]:
         try:
             build(name)
         except Exception as error:
-            text = f"Mail can't be sent with {name!r}, because its backend raises {type(error).__name__}: {error}"
-            found.append(Error(text, hint="Correct that backend's settings.", id=f"{PREFIX}.E004"))
+            text = f"Mail can't be sent here with {name!r}, because its backend raises {type(error).__name__}: {error}"
+            if isinstance(error, ImproperlyConfigured | InvalidTask | ValueError):
+                found.append(Error(text, hint="Correct that backend's settings.", id=f"{PREFIX}.E004"))
+            else:
+                hint = "That is expected if the backend needs a job's tenant. Otherwise, correct it."
+                found.append(Info(text, hint=hint, id=f"{PREFIX}.I001"))
     return found
 
 
@@ -72,7 +78,7 @@ def check_servers_answer(databases: Sequence[str] | None = None, **kwargs: Any) 
     """
     if not apps.is_installed(__package__) or not isinstance(backend := send_email.get_backend(), PgQueueBackend):
         return []
-    if backend.database not in (databases or ()) or not _has_tables(backend.database):
+    if backend.database not in (databases or ()) or not _can_read_attempts(backend.database):
         return []
     return [
         Warning(
@@ -85,9 +91,16 @@ def check_servers_answer(databases: Sequence[str] | None = None, **kwargs: Any) 
     ]
 
 
-def _has_tables(database: str) -> bool:
-    """``check --deploy --database`` may run before the first ``migrate``."""
-    return JobAttempt._meta.db_table in connections[database].introspection.table_names()
+CAN_READ_SQL = "SELECT has_table_privilege(to_regclass('django_pgqueue_jobattempt'), 'SELECT')"
+
+
+def _can_read_attempts(database: str) -> bool:
+    """``check --deploy --database`` may run before the first ``migrate``, or with a role that only enqueues."""
+    if connections[database].vendor != "postgresql":
+        return False
+    with connections[database].cursor() as cursor:
+        cursor.execute(CAN_READ_SQL)
+        return cursor.fetchone() == (True,)
 
 
 def _silent_servers(database: str) -> Iterator[tuple[str | None, timedelta]]:

@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from functools import cached_property
 from typing import Any
 
-from django_pgqueue import Fail, Retry, sources
+from django_pgqueue import Cancel, Fail, Retry, Snooze, Unavailable, sources
 
 from .serialization import KNOWN_ATTRIBUTES, StoredMessage
 
@@ -45,7 +45,7 @@ class Links:
             text = "".join(lines).strip()
             if (shortened := self.shorten(text)) == text:
                 raise
-            raise (Fail(shortened) if isinstance(error, Fail) else Retry(reason=shortened)) from None
+            raise _with_text(error, shortened) from None
 
     @cached_property
     def _hosts(self) -> set[str]:
@@ -53,6 +53,16 @@ class Links:
         if (rendered := self._message._rendered) is not None:
             attributes.append(email.message_from_bytes(rendered, policy=email.policy.default))
         return {host for text in _texts_in(attributes) for host in HOST.findall(text)}
+
+
+def _with_text(error: Exception, text: str) -> Exception:
+    """Return an exception that has the same effect on the job as *error*, but only this *text*."""
+    if isinstance(error, Retry | Snooze):
+        return Retry(error.delay, text) if isinstance(error, Retry) else Snooze(error.delay, text)
+    for error_class in (Cancel, Fail, Unavailable, TimeoutError):
+        if isinstance(error, error_class):
+            return error_class(text)
+    return Retry(reason=text)
 
 
 def _texts_in(value: Any) -> Iterator[str]:
