@@ -44,13 +44,17 @@ def misfit(function: Callable[..., Any] | None, name: str, value: Any) -> str:
     """
     if function is None or (value is None and defaults_to_none(function, name)):
         return ""
-    if (kind := _unmet_type(value, annotation_of(function, name))) is None:
+    if (unmet := _unmet_type(value, annotation_of(function, name))) is None:
         return ""
-    return gettext("%(name)s is annotated to take %(expected)s") % {"name": repr(name), "expected": EXPECTED[kind]}
+    kind, is_item = unmet
+    values = {"name": repr(name), "expected": EXPECTED[kind]}
+    if is_item:
+        return gettext("An item of %(name)s is annotated to take %(expected)s") % values
+    return gettext("%(name)s is annotated to take %(expected)s") % values
 
 
-def _unmet_type(value: Any, hint: Any) -> type | None:
-    """Return the first type in *hint* that excludes its part of *value*."""
+def _unmet_type(value: Any, hint: Any, is_item: bool = False) -> tuple[type, bool] | None:
+    """Return the first type in *hint* that excludes its part of *value*, and whether that part is an item."""
     members = union_members(hint)
     required = [each for each in members if each is not NoneType]
     if len(required) != 1 or (value is None and NoneType in members):
@@ -59,11 +63,11 @@ def _unmet_type(value: Any, hint: Any) -> type | None:
     if not isinstance(kind, type) or kind not in EXPECTED:
         return None
     if not _fits(value, kind):
-        return kind
+        return kind, is_item
     if not item_hints:
         return None
     items: Iterable[Any] = value.values() if kind is dict else value
-    return next(filter(None, (_unmet_type(item, item_hints[-1]) for item in items)), None)
+    return next(filter(None, (_unmet_type(item, item_hints[-1], is_item=True) for item in items)), None)
 
 
 def _fits(value: Any, kind: type) -> bool:

@@ -391,8 +391,9 @@ class TestAJobThatFailsForAnUnknownOutcome:
         self.begin(charge)
         failed, _ = run_attempt(charge)
 
-        *_, (last, _) = [run_attempt(catch) for _ in range(3)]
+        run_attempt(catch)
+        run_attempt(lambda: catch() or 1 / 0)  # Listed, this job couldn't expire.
 
-        assert Effect.objects.get().held_jobs == [failed, last]
+        assert Effect.objects.get().held_jobs == [failed]
         Job.objects.get(pk=failed).discard()
         assert not self.is_listed(admin, holding=1)

@@ -8,6 +8,7 @@ from itertools import chain
 import pytest
 from django.core.management import CommandError
 
+from django_pgqueue.core.misfits import misfit
 from django_pgqueue.models import Job, Schedule
 from tests.support.admin_pages import LIST, OVERVIEW, messages_of
 from tests.support.app.edit_tasks import pay
@@ -140,3 +141,10 @@ def test_a_masked_number_in_a_schedule_gets_no_warning(admin):
     page = submit_form(admin.get(f"{OVERVIEW}schedule/{schedule.pk}/change/"), kwargs=kwargs)
 
     assert [level for level, _ in messages_of(page)] == ["success"]
+
+
+def test_the_message_tells_an_item_from_the_whole_argument(in_english):
+    def tag(labels: dict[str, str]): ...
+
+    assert misfit(tag, "labels", {"a": 2}).startswith("An item of 'labels' is annotated to take text")
+    assert misfit(tag, "labels", 2).startswith("'labels' is annotated to take a dictionary")

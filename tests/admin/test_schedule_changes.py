@@ -6,6 +6,8 @@ from html import unescape
 from zoneinfo import ZoneInfo
 
 import pytest
+from django.contrib.admin import site
+from django.contrib.messages import get_messages
 
 from django_pgqueue.admin import ScheduleAdmin
 from django_pgqueue.models import Job, Schedule, ScheduleProgress
@@ -150,6 +152,16 @@ class TestStoppingASchedule:
         ScheduleProgress.objects.create(schedule=schedule, planned_for=NOON, last_job_id=job_of(schedule, "", "done"))
 
         assert "not affected" not in text_of(stop(admin, schedule.pk))
+
+
+def test_a_site_without_the_job_admin_names_the_job_without_a_link(admin, monkeypatch):
+    job_id = (schedule := stored_schedule(report)).run_now().id
+    monkeypatch.delitem(site._registry, Job)
+
+    response = admin.post(f"{LIST}{schedule.pk}/delete/", {"post": "yes"})
+
+    [warning] = [str(each) for each in get_messages(response.wsgi_request) if f"job {job_id}" in str(each)]
+    assert "href" not in warning
 
 
 def test_enabling_mentions_no_job(admin):

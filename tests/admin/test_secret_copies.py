@@ -106,6 +106,7 @@ class TestMaskedKeys:
         ({"password": str(INVITATION), "order_id": INVITATION}, f"order_id={INVITATION}"),
         ({"author_id": 4711, "readers": [4711]}, "readers=4711"),
         ({"sort_key": "Email", "row": {"Email": "ada@example.com"}}, "Email=ada@example.com"),
+        ({"row": {"api_fields": ["email"], "email": "ada@example.com"}}, "email=ada@example.com"),
         ({"password": "mail", "row": {"email": "ada@example.com"}}, "email=ada@example.com"),
         ({"password": "user"}, "user=ada"),
     ],

@@ -60,7 +60,7 @@ def test_an_invalid_snooze_delay_is_replaced_by_that_of_a_first_retry(monkeypatc
     snooze = Snooze(5)
     snooze.delay = "soon"
 
-    assert outcome(snooze) == Snoozed(CLAIM, 15.0)
+    assert outcome(snooze) == Snoozed(CLAIM, 15.0, "the task asked to be run later")
 
 
 def test_the_most_specific_listed_class_decides():
