@@ -90,8 +90,11 @@ def detector(monkeypatch):
     """A detector in a suspect child, with a clock that advances one second per check."""
     timestamps = iter(range(1_000_000))
     monkeypatch.setattr(deadlock.clock, "now", lambda: float(next(timestamps)))
-    detector = DeadlockDetector(GRACE)
-    return detector
+    # An earlier test may have left a daemon thread waiting for a socket, which would count as working for a job.
+    earlier = set(threading.enumerate())
+    own = SimpleNamespace(enumerate=lambda: set(threading.enumerate()) - earlier, main_thread=threading.main_thread)
+    monkeypatch.setattr(deadlock, "threading", own)
+    return DeadlockDetector(GRACE)
 
 
 @pytest.mark.parametrize("begin", [wait_for_lock, wait_for_item])
