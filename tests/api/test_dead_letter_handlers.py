@@ -118,8 +118,16 @@ class TestEnqueuing:
         job = make_job("failed", on_dead_letter=dead_letter().on_dead_letter)
 
         job.save()
+        Job.objects.filter(status="failed").update(finished_at="2020-01-01T00:00Z")
 
-        assert handlers().count() == 1
+        assert handlers().get().status == "pending"
+
+    def test_only_its_own_job_refers_to_it(self):
+        handler_tasks.work_without_handler.enqueue("error")
+        job = dead_letter()
+
+        assert list(Job.objects.filter(handler_job_id__isnull=False)) == [job]
+        assert not DeferredCall.objects.exists()
 
     def test_bulk_scheduled_and_manual_runs_store_the_handler_before_any_attempt(self):
         work.enqueue_many([["error"]])
@@ -222,6 +230,31 @@ class TestRequeue:
         run_jobs(queue_names=["email"])
 
         assert handled() == [f"handled {second.pk} KeyError"]
+
+    def test_a_second_requeue_cancels_the_second_handler(self):
+        job = dead_letter()
+        job.requeue()
+        run_jobs(queue_names=["default"])
+
+        job.requeue()
+
+        assert list(handlers().values_list("status", flat=True)) == ["cancelled", "cancelled"]
+
+    def test_it_leaves_another_job_that_has_got_the_handlers_id(self):
+        job = dead_letter()
+        handlers().update(dead_letter=None)  # as after loaddata, if the handler had been pruned
+
+        job.requeue()
+
+        assert handlers().get().status == "pending"
+
+    def test_it_does_not_cancel_a_handler_again(self):
+        job = dead_letter()
+        handlers().cancel()
+
+        job.requeue()
+
+        assert handlers().get().cancel_reason is None
 
     def test_a_second_failure_gets_a_new_handler(self):
         job = dead_letter()

@@ -189,6 +189,13 @@ def end_the_holder_of_a_deferred_call():
     return end_it
 
 
+def fail_a_job_with_a_handler():
+    job_id = insert(
+        "running", on_dead_letter={"task_path": "a.b", "queue_name": "default", "priority": 0, "max_attempts": 1}
+    )
+    return lambda: Job.objects.settle([Failed(Claim(job_id, 1), ERROR)])
+
+
 def enqueue_in_sql(run_after=None):
     run_sql("SELECT pgqueue_enqueue('a.b', run_after => %s)", [run_after])
 
@@ -199,6 +206,7 @@ def test_stored_functions_notify_only_a_worker_that_is_asleep(serves):
         "enqueue": enqueue,
         "enqueue in SQL": enqueue_in_sql,
         "deferred call": end_the_holder_of_a_deferred_call(),
+        "handler": fail_a_job_with_a_handler(),
         "group": end_a_job(lane="order:a"),
         "dependency": end_a_job(is_watched=True),
     }
