@@ -2,6 +2,7 @@
 
 from contextlib import contextmanager
 from datetime import date
+from functools import wraps
 
 import pytest
 from django.db import connection, transaction
@@ -163,6 +164,7 @@ class TestEnqueuing:
         run_jobs()
 
         assert not handlers()
+        assert Job.objects.get(status="failed", on_dead_letter__isnull=True).handler_job_id is None
 
     def test_a_handler_that_fails_gets_no_handler(self):
         stored = dead_letter("stubborn").on_dead_letter
@@ -235,10 +237,12 @@ class TestRequeue:
         job = dead_letter()
         job.requeue()
         run_jobs(queue_names=["default"])
+        first, second = handlers()
+        second.save()  # Its row now comes last in the table.
 
         job.requeue()
 
-        assert list(handlers().values_list("status", flat=True)) == ["cancelled", "cancelled"]
+        assert list(handlers().values_list("pk", "status")) == [(first.pk, "cancelled"), (second.pk, "cancelled")]
 
     def test_it_leaves_another_job_that_has_got_the_handlers_id(self):
         job = dead_letter()
@@ -450,6 +454,32 @@ def plain(order_id, note=""): ...
 def secretive(order_id, note=""): ...
 
 
+@sensitive_variables()
+def all_secret(order_id, note=""): ...
+
+
+def annotated(order_id: int, note: str = ""): ...
+
+
+def without_parameters(): ...
+
+
+def passing_on(function):
+    return wraps(function)(lambda *args, **kwargs: function(*args, **kwargs))
+
+
+def adding_a_client(function):
+    return wraps(function)(lambda order_id, note="": function(None, order_id, note))
+
+
+@adding_a_client
+def with_client(client, order_id, note=""): ...
+
+
+@task(takes_context=True)
+def only_context(context): ...
+
+
 @task
 def fitting(order_id, note=""): ...
 
@@ -496,12 +526,22 @@ def chained(order_id, note=""): ...
         (plain, ordered, "cannot have order_key"),
         (plain, expiring, "cannot have expires"),
         (plain, chained, "cannot have on_dead_letter"),
+        (all_secret, fitting, r"needs @sensitive_variables\(\)"),
+        (passing_on(plain), general, "the same parameters"),
         (secretive, fitting, r"needs @sensitive_variables\('note'\)"),
     ],
 )
 def test_a_handler_that_cannot_work_is_refused_where_the_task_is_defined(function, handler, message):
     with pytest.raises(InvalidTaskOption, match=message):
         task(function, on_dead_letter=handler)
+
+
+@pytest.mark.parametrize(
+    ("function", "handler"),
+    [(annotated, fitting), (passing_on(plain), fitting), (with_client, fitting), (without_parameters, only_context)],
+)
+def test_annotations_decorators_and_the_context_may_differ(function, handler):
+    assert task(function, on_dead_letter=handler).on_dead_letter is handler
 
 
 def test_a_handler_of_another_backend_is_refused():
