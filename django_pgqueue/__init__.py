@@ -2,6 +2,7 @@
 
 from .backend import PgQueueBackend
 from .core.dead_letter_handlers import DeadLetter
+from .core.job_result import DependencyCounts
 from .effects import aonce, once
 from .exceptions import (
     Cancel,
@@ -29,6 +30,7 @@ __all__ = [
     "Cancel",
     "Context",
     "DeadLetter",
+    "DependencyCounts",
     "Fail",
     "JobBusy",
     "JobKeyHeld",

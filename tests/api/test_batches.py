@@ -8,10 +8,10 @@ from django.db import connection
 from django.db.models import Count, Exists, OuterRef, Q
 from django.test.utils import CaptureQueriesContext
 
-from django_pgqueue.core.job_result import DependencyCounts
+from django_pgqueue import DependencyCounts
 from django_pgqueue.execution import results
 from django_pgqueue.execution.results import DependencyResults
-from django_pgqueue.models import Job
+from django_pgqueue.models import Job, Status
 from django_pgqueue.testing import run_jobs
 from tests.support.admin_pages import LIST, page_of, run_action, text_of
 from tests.support.app.option_tasks import acollect, collect
@@ -55,9 +55,27 @@ class TestCounts:
         Job.objects.filter(pk=batch.ids["running"]).update(cancel_reason="expired")
         Job.objects.filter(pk=batch.ids["held"]).delete()
 
-        total, done, failed = counts = getattr(batch, handle).dependency_counts()
+        counts = getattr(batch, handle).dependency_counts()
 
-        assert (total, done, failed, counts.cancelled) == (6, 1, 4, 2)
+        assert counts == DependencyCounts(total=6, done=1, failed=4, cancelled=2)
+
+    def test_a_cancelled_job_and_a_dead_letter_give_different_counts(self):
+        assert Batch(["cancelled"]).result.dependency_counts() != Batch(["failed"]).result.dependency_counts()
+
+    @pytest.mark.parametrize("status", Status.values)
+    def test_a_batch_is_finished_exactly_when_none_of_its_jobs_is_live(self, status):
+        summary = Batch([status]).result
+        jobs = summary.dependency_jobs()
+
+        assert summary.dependency_counts().is_finished == (status in ("done", "failed", "cancelled"))
+        assert summary.dependency_counts().is_finished != jobs.live().exists()
+        assert jobs.waiting().exists() == (status in ("pending", "blocked", "held"))
+
+    def test_a_batch_whose_jobs_were_deleted_is_finished(self):
+        batch = Batch(["pending"])
+        batch.result.dependency_jobs().delete()
+
+        assert batch.result.dependency_counts().is_finished
 
     @pytest.mark.parametrize(
         ("numbers", "text"),
@@ -69,7 +87,7 @@ class TestCounts:
         ],
     )
     def test_the_text_names_each_job_once_also_after_a_cache_has_stored_it(self, numbers, text):
-        counts = DependencyCounts.of(*numbers)
+        counts = DependencyCounts(**dict(zip(["total", "done", "failed", "cancelled"], numbers, strict=True)))
 
         assert {str(each) for each in (counts, pickle.loads(pickle.dumps(counts)), copy.copy(counts))} == {text}
 
@@ -80,9 +98,6 @@ class TestCounts:
 
         assert [each.count("1 of 5 done, 1 failed, 1 cancelled") for each in outputs] == [1, 2]
         assert sum("count(*) FILTER (WHERE status = 'cancelled')" in each for each in statements) == 2
-
-    def test_counts_without_cancelled_jobs_are_pickled_as_by_the_last_release(self):
-        assert pickle.dumps(DependencyCounts.of(3, 1, 1, 0)) == pickle.dumps(DependencyCounts(3, 1, 1))
 
 
 # Each is applied to the dependencies, and to a plain queryset of the same jobs.

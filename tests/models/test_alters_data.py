@@ -15,7 +15,7 @@ from tests.support.app import tasks
 READ_ONLY = {
     *("adependency_counts", "alive", "arefresh", "await_finished", "check", "check_can_finish", "dependencies"),
     *("dependency_counts", "dry_run", "expected", "for_task", "foreign_queues", "get_backend", "get_queryset"),
-    "dependency_jobs",
+    *("dependency_jobs", "live", "waiting"),
     *("get_result", "is_alive", "job_options", "known_progress", "masked_call", "metadata_for", "next_runs"),
     *("refresh", "result_of", "sibling_backends", "stack", "state", "stats", "timing", "title", "uses_database"),
     *("using", "validate_task", "wait", "with_silence"),

@@ -21,7 +21,8 @@ SELECT count(*), count(*) FILTER (WHERE status = 'done'),
 
 
 def counts(connection: Connection, job_id: int) -> DependencyCounts:
-    return DependencyCounts.of(*fetch(connection, COUNTS_SQL, {"id": job_id})[0])
+    [(total, done, failed, cancelled)] = fetch(connection, COUNTS_SQL, {"id": job_id})
+    return DependencyCounts(total=total, done=done, failed=failed, cancelled=cancelled)
 
 
 class Stuck(NamedTuple):
