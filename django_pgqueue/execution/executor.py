@@ -47,7 +47,11 @@ class Executor:
         return None
 
     def is_outdated(self, task: Task) -> bool:
-        """Return whether the job must not start, because it was admitted under limits that differ from *task*'s."""
+        """
+        Return whether the job must not start, because it lacks the limits of *task* or was admitted under others.
+
+        Raises ``ValueError`` if the job needs a key that can't be computed.
+        """
         return False
 
     def is_lost(self) -> bool:

@@ -1,4 +1,4 @@
-"""Update the limits stored in live jobs after a deploy. See `worker.child.limit_updater`."""
+"""Update the limits stored in live jobs. See `worker.child.limit_updater`."""
 
 import json
 from collections.abc import Sequence
@@ -6,6 +6,7 @@ from typing import Any, NamedTuple
 
 from django_pgqueue.core.jsonb import dump_jsonb
 from django_pgqueue.core.keys import Group, Keys
+from django_pgqueue.core.outcomes import ClaimedJob
 from django_pgqueue.db.base import Connection, fetch
 from django_pgqueue.db.check_kinds import IS_START
 from django_pgqueue.db.notifications import notify_queues_sql
@@ -106,7 +107,7 @@ SELECT id
     UNION ALL
     SELECT * FROM django_pgqueue_job WHERE status = 'blocked' AND lane IS NOT NULL
     UNION ALL
-    SELECT * FROM django_pgqueue_job WHERE status = 'held' AND dependency_wait IS NULL
+    SELECT * FROM django_pgqueue_job WHERE status = 'held'
   ) AS job
  WHERE task_path = %(task_path)s
    AND (split_part(lane, ':', 1), lane_limit, lane_rate, lane_seconds) IS NOT DISTINCT FROM
@@ -119,6 +120,34 @@ def with_same_limits(connection: Connection, job: LiveJob) -> list[int]:
     """Return the ids of the live jobs with the same task and limits as *job*."""
     parameters = {"task_path": job.task_path, **Keys(group=job.group).columns}
     return [job_id for (job_id,) in fetch(connection, SAME_LIMITS_SQL, parameters)]
+
+
+# The inner LIMIT bounds the cost, whatever else is waiting. Starting at the claimed job avoids the index entries of
+# earlier jobs that vacuum hasn't removed.
+NEXT_WITHOUT_LIMITS_SQL = """
+SELECT id
+  FROM (
+    SELECT id, task_path, lane
+      FROM django_pgqueue_job
+     WHERE status = 'pending' AND queue_name = %(queue_name)s AND priority = %(priority)s
+       AND available_at BETWEEN to_timestamp(%(available_at)s) AND statement_timestamp()
+     ORDER BY available_at, id
+     LIMIT %(limit)s
+  ) AS job
+ WHERE task_path = %(task_path)s AND lane IS NULL
+"""
+
+
+def next_without_limits(connection: Connection, claimed: ClaimedJob, limit: int) -> list[int]:
+    """Return the ids of the jobs of the same task that have no group, among the *limit* due jobs after *claimed*."""
+    parameters = {
+        "queue_name": claimed.queue_name,
+        "priority": claimed.priority,
+        "available_at": claimed.available_at,
+        "task_path": claimed.task_path,
+        "limit": limit,
+    }
+    return [job_id for (job_id,) in fetch(connection, NEXT_WITHOUT_LIMITS_SQL, parameters)]
 
 
 RUNNING_SQL = """
