@@ -6,13 +6,15 @@ from html import unescape
 import pytest
 from django.views.decorators.debug import sensitive_variables
 
-from django_pgqueue.core.masking import Masker
+from django_pgqueue.core.history import MAX_STORED_ENTRIES
+from django_pgqueue.core.masking import MASK, Masker, unmask
 from django_pgqueue.models import Effect, Job, Schedule
-from django_pgqueue.models.calls import Call
+from django_pgqueue.models.calls import Call, call_of
 from django_pgqueue.testing import run_jobs
 from tests.support.admin_pages import LIST, OVERVIEW, page_of, shown_ids, text_of
 from tests.support.app.admin_tasks import charge_card, greet, log_in, store_diagnosis
 from tests.support.forms import submit_form
+from tests.support.jobs import make_job
 from tests.support.secret_copies import COPIES, INVITATION
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("in_english")]
@@ -145,6 +147,81 @@ def test_erasure_finds_a_job_by_a_number_or_key_that_the_admin_masks(admin, pgqu
 
     assert shown_ids(admin.get(LIST, {"q": search})) == []
     assert found_by_command(pgqueue, search) == [job_id]
+
+
+ADDRESS = "ann.smith@example.com"
+FULL_HISTORY = [{"action": "hold"}] * MAX_STORED_ENTRIES
+
+
+@pytest.mark.parametrize(
+    ("task", "columns", "search"),
+    [
+        (log_in, {"args": [ADDRESS, f"magic_{ADDRESS}"]}, f"user={ADDRESS}"),
+        (log_in, {"args": ["ann", "x"], "kwargs": {"author": ADDRESS}}, f"author={ADDRESS}"),
+        (log_in, {"args": ["ann", "x"], "metadata": {"passenger": {"email": ADDRESS}}}, f"email={ADDRESS}"),
+        (store_diagnosis, {"args": [ADDRESS]}, f"patient={ADDRESS}"),
+        (log_in, {"args": ["ann", "x"], "job_key": ADDRESS, "history": FULL_HISTORY}, f"key:{ADDRESS}"),
+    ],
+)
+def test_erasure_finds_a_stored_value_whatever_the_admin_masks(admin, pgqueue, task, columns, search):
+    job = make_job(task_path=task.module_path, **columns)
+    other = make_job(task_path=log_in.module_path, args=[f"jo{ADDRESS}", "x"])
+    assert shown_ids(admin.get(LIST, {"q": search})) == []
+    assert found_by_command(pgqueue, search) == [job.pk]
+
+    pgqueue("cancel", "--search", search)
+    pgqueue("prune", "--search", search, "--status", "done,failed,cancelled", "--older-than", "0s")
+
+    assert list(Job.objects.all()) == [other]
+
+
+def test_a_command_finds_a_group_that_is_named_after_a_secret(pgqueue):
+    job = make_job(task_path=log_in.module_path, args=["ann", FIRST], lane=f"limit:{FIRST}")
+
+    assert found_by_command(pgqueue, f"lane:limit:{FIRST}") == [job.pk]
+
+
+def test_an_unmasked_name_exempts_an_equal_number_but_not_a_copy_in_text(admin, settings):
+    settings.TASKS = {"default": {**settings.TASKS["default"], "OPTIONS": {"UNMASKED_NAMES": ["max_tokens", "note"]}}}
+    context = {"max_tokens": 2048, "other": 2048, "note": "up to 2048"}
+    job = make_job(task_path=greet.module_path, args=[2048, context])
+
+    assert call_of(job).args == [MASK, {"max_tokens": 2048, "other": MASK, "note": f"up to {MASK}"}]
+    assert shown_ids(admin.get(LIST, {"q": "max_tokens:2048"})) == [job.pk]
+
+
+class TestAListWithAnEqualNumber:
+    @pytest.mark.parametrize(
+        ("before", "typed", "after"),
+        [
+            ([1024, 9], [MASK], [1024]),
+            ([9, 1024], [MASK], [1024]),
+            ([9, 1024, 7, 2048], [MASK, MASK, 8], [1024, 2048, 8]),
+            ([{"size": 9}, {"size": 1024}], [{"size": MASK}], [{"size": 1024}]),
+            ([{"size": 1024, "n": 1}, 9], [{"size": MASK, "n": 2}], [{"size": 1024, "n": 2}]),
+            ([1024, 9], [9], [9]),
+            ([1024, 2048, 9], [MASK, 9], [1024, 2048, 9]),  # It is unclear which one was removed.
+        ],
+    )
+    def test_can_be_shortened(self, admin, before, typed, after):
+        job_id = greet.enqueue([1024, 2048], before).job_id
+
+        submit_form(admin.get(f"{LIST}{job_id}/edit/"), **{"argument-context": json.dumps(typed)})
+
+        assert [result.args for result in run_jobs()] == [[[1024, 2048], after]]
+
+    @pytest.mark.parametrize(("typed", "after"), [(["ada", MASK], ["ada", FIRST]), ([MASK, 9], ["ada", FIRST, 9])])
+    def test_a_positional_secret_keeps_its_parameter(self, admin, typed, after):
+        job_id = log_in.enqueue("ada", FIRST, 9).job_id
+
+        submit_form(admin.get(f"{LIST}{job_id}/edit/?raw=1"), args=json.dumps(typed))
+
+        assert Job.objects.get().args == after
+
+    def test_a_change_beside_a_mask_is_kept_even_if_python_finds_it_equal(self):
+        [item] = unmask([{"on": True, "key": MASK}], [9, {"on": 1, "key": MASK}], [9, {"on": 1, "key": FIRST}])
+
+        assert item["on"] is True and item["key"] == FIRST
 
 
 def test_an_effects_result_has_no_copy_of_its_own_secret_and_its_key_stays(admin):

@@ -341,7 +341,7 @@ def test_secrets_are_masked_except_in_json(pgqueue):
 
     assert "charge(order_id=7, card=********, password=********)" in texts[0]
     assert "ValueError: ******** and ******** were refused" in texts[1]
-    assert texts[2] == ""
+    assert "charge(order_id=7, card=********, password=********)" in texts[2]
     assert "The call was charge(order_id=7, card=********" in texts[4]
     assert [secret for secret in ("4111", "5500", "hunter2", "swordfish", "t0ken") if secret in "".join(texts)] == []
     assert json.loads(document)["args"] == [7, "4111-1111", "hunter2"]

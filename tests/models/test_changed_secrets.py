@@ -89,10 +89,10 @@ def test_the_commands_erase_a_person_whose_task_is_gone(pgqueue, args, kwargs, s
     assert list(Job.objects.filter(status="pending")) == list(Job.objects.all()) == [other]
 
 
-def test_the_commands_do_not_confirm_a_keyword_with_a_sensitive_name(pgqueue):
+def test_the_commands_find_a_keyword_with_a_sensitive_name_but_do_not_print_it(pgqueue):
     make_job(task_path=GONE, args=[], kwargs={"token": SECRET})
 
-    assert json.loads(pgqueue("list", "--search", SECRET, "--json")) == []
+    assert f"gone(token={MASK})" in pgqueue("list", "--search", SECRET)
 
 
 # ---- The call has changed
