@@ -2,12 +2,17 @@
 A *handler* is the task that ``on_dead_letter`` names. It gets the arguments of each job that becomes a dead letter.
 
 A job stores its handler in the column *on_dead_letter*, from which a trigger enqueues it in the transaction that fails
-the job (``sql/dead_letter_handlers_1.sql``). An attempt corrects that column if the deployed code names another
+the job (``sql/dead_letter_handlers_2.sql``). An attempt corrects that column if the deployed code names another
 handler or none. That also covers jobs that were enqueued without one. The two jobs refer to each other in
 *handler_job_id* and *dead_letter*. If the database refuses the handler's job, it waits as a deferred call.
 
-A handler must not report a failure that a requeue has undone. So the trigger cancels one that is still waiting, and a
-handler checks for a requeue before its first attempt (`execution.dead_letter_handlers`).
+A handler must neither report a failure that a requeue has undone, nor leave its own work half done. So after its job
+is requeued, it runs only if it may already have done something. Each attempt checks that just before the call
+(`db.dead_letter_handlers`). Two columns of the handler's job record it, and no action resets them:
+
+- *clean_claim_at* equals *claimed_at* until the handler is called outside a transaction. Each claim advances both, and
+  such a call clears it for good. A worker of 0.23.0 records no calls, but its claim makes the two differ as well.
+- *effect_ids* lists the effects that an atomic handler has begun, because they outlast its rollback.
 """
 
 import json
@@ -24,6 +29,7 @@ from .task_options import TaskWithOptions, options_of
 
 # Each could drop or reorder a handler's jobs, or make them loop.
 REFUSED_OPTIONS = ("on_dead_letter", "job_key", "order_key", "expires")
+STOPPED_TEXT = "was requeued before this handler"  # part of the last error of a handler that a requeue has stopped
 
 
 class DeadLetter(NamedTuple):

@@ -4,17 +4,18 @@ import json
 import logging
 from contextlib import suppress
 
-from django.db import connections
 from django.tasks.base import Task
 
-from django_pgqueue.core.dead_letter_handlers import DeadLetter, stored_handler
+from django_pgqueue.core.dead_letter_handlers import STOPPED_TEXT, DeadLetter, stored_handler
 from django_pgqueue.core.jsonb import dump_jsonb
 from django_pgqueue.core.outcomes import UNAVAILABLE_SECONDS, Cancelled, ClaimedJob, ErrorRecord, Outcome, Released
+from django_pgqueue.core.task_options import options_of
 from django_pgqueue.core.text import one_line
-from django_pgqueue.db.dead_letter_handlers import was_requeued
+from django_pgqueue.db.dead_letter_handlers import start_statement
 from django_pgqueue.exceptions import Cancel, ClaimLost
 
 from . import job_updates
+from .connections.committing import commit_alone
 from .connections.early_release import borrowing_connections
 from .task_settings import backend_of
 
@@ -45,21 +46,18 @@ def _handler_of(job: ClaimedJob, task: Task) -> dict[str, object] | None:
     return stored_handler(task, backend_of(job.backend).settings.max_attempts)
 
 
-def outcome_instead_of_start(job: ClaimedJob, database: str | None) -> Outcome | None:
-    """
-    Return the outcome of a handler's *job* if it must not start, because its dead letter has been requeued.
-
-    A handler that has started before may have done a part of its work, so its retries run.
-    """
-    if job.started_at != job.claimed_at or (dead_letter := DeadLetter.from_json(job.dead_letter)) is None:
+def start(job: ClaimedJob, task: Task, database: str | None) -> Outcome | None:
+    """Commit that the handler *task* is about to be called for *job*. If it must not be, return the outcome instead."""
+    if (dead_letter := DeadLetter.from_json(job.dead_letter)) is None:
         return None
+    statement = start_statement(job.claim, dead_letter.job_id, is_atomic=options_of(task).atomic)
     try:
         with borrowing_connections():
-            connection = connections[database or backend_of(job.backend).database]
-            if not was_requeued(connection, job.id, dead_letter.job_id):
+            if commit_alone(database or backend_of(job.backend).database, *statement):
                 return None
     except Exception as error:
         logger.exception("Could not check whether job %s was requeued. Its handler waits.", dead_letter.job_id)
         return Released(job.claim, UNAVAILABLE_SECONDS, reason=one_line(error))
-    reason = f"Job {dead_letter.job_id} was requeued before this handler started."
+    # Or the claim is lost, and then no outcome is written.
+    reason = f"Job {dead_letter.job_id} {STOPPED_TEXT} had done anything."
     return Cancelled(job.claim, ErrorRecord.plain(Cancel, reason))

@@ -183,7 +183,15 @@ class RunningAttempt:
     def _current(self) -> CurrentAttempt:
         job, database = self.job, self.executor.database
         return CurrentAttempt(
-            job.claim, database, job.task_path, job.attempts, job.snoozes, self._quotas, self._holds, origin_of(job)
+            job.claim,
+            database,
+            job.task_path,
+            job.attempts,
+            job.snoozes,
+            self._quotas,
+            self._holds,
+            origin_of(job),
+            job.dead_letter is not None and options_of(self.task).atomic,
         )
 
     def _succeed(self, returned: Any) -> Succeeded:

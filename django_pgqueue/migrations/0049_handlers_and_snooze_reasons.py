@@ -30,7 +30,7 @@ class Migration(QueueMigration):
             _add_column("dead_letter", models.JSONField, "handled dead letter", encoder=JsonbEncoder),
             _add_column("snooze_reason", models.TextField, "reason for the last snooze"),
             _add_column("snooze_version", models.BigIntegerField, "claim version of the last snooze"),
-            RunPostgreSQL([sql.read("dead_letter_handlers_1")], [UNDO_SQL]),
+            RunPostgreSQL([sql.read("superseded/dead_letter_handlers_1")], [UNDO_SQL]),
             RunPostgreSQL([sql.read("deleted_jobs_1")], [sql.read("superseded/deleted_jobs_0")]),
         ),
     ]

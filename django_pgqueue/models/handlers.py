@@ -1,5 +1,7 @@
 """How a job and the job of its handler refer to each other, for display; see `core.dead_letter_handlers`."""
 
+from django_pgqueue.core.dead_letter_handlers import STOPPED_TEXT
+
 from .calls import stored_json
 from .databases import database_of
 from .jobs import Job
@@ -20,6 +22,11 @@ def dead_letter_id(job: Job) -> int | None:
         case {"job_id": int(job_id)}:
             return job_id
     return None
+
+
+def was_stopped(job: Job) -> bool:
+    """Return whether a requeue of its dead letter is why the handler's *job* was cancelled."""
+    return STOPPED_TEXT in (job.last_error or "")
 
 
 def is_handler_refused(job: Job) -> bool:

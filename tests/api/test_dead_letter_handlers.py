@@ -1,6 +1,6 @@
-"""Each dead letter gets one job of its task's handler, which doesn't start once the dead letter has been requeued."""
+"""Each dead letter gets one job of its task's handler, which a requeue stops unless it may have done something."""
 
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from datetime import date
 from functools import wraps
 
@@ -9,17 +9,17 @@ from django.db import connection, transaction
 from django.tasks import task as django_task
 from django.views.decorators.debug import sensitive_variables
 
-from django_pgqueue import DeadLetter, task
+from django_pgqueue import DeadLetter, once, task
 from django_pgqueue.core.outcomes import Cancelled, Released
 from django_pgqueue.execution import attempt
-from django_pgqueue.models import DeferredCall, Job, Schedule
+from django_pgqueue.models import DeferredCall, Effect, Job, Schedule
 from django_pgqueue.tasks import InvalidTaskOption
 from django_pgqueue.testing import advance_time, run_jobs
 from tests.support.admin_pages import facts_of, page_of, shown_ids, text_of
 from tests.support.app import handler_tasks, tasks
-from tests.support.app.handler_tasks import REPAIRED, handle, work
+from tests.support.app.handler_tasks import REPAIRED, deliver, handle, refund_atomically, work
 from tests.support.app.models import Mark
-from tests.support.helpers import claim_one, expire_lease, row, run_sql, second_connection, sql
+from tests.support.helpers import claim_one, expire_lease, run_sql, second_connection, sql
 from tests.support.jobs import enqueue, make_job
 from tests.support.monitoring import findings, problems
 
@@ -222,7 +222,7 @@ class TestRequeue:
 
         requeue(job)
 
-        text = f"Job {job.pk} was requeued before this handler started."
+        text = f"Job {job.pk} was requeued before this handler had done anything."
         assert list(handlers().values_list("status", "cancel_reason", "last_error")) == [("cancelled", "task", text)]
 
     def test_it_leaves_the_handlers_of_other_jobs(self):
@@ -325,14 +325,67 @@ class TestRequeue:
 
         assert handled() == [f"handled {job.pk} KeyError"]
 
-    def test_a_failed_handler_that_is_requeued_with_its_job_does_not_start_again(self):
+    @pytest.mark.parametrize("order", ["together", "job first", "handler first"])
+    def test_a_failed_handler_that_is_requeued_with_its_job_finishes(self, order):
         job = dead_letter("stubborn")
         handlers().update(max_attempts=1)
         run_jobs()
+        handlers().update(max_attempts=2)
+        both = [job.pk, job.handler_job_id]
 
-        assert Job.objects.filter(status="failed").requeue().changed == 2
+        for ids in {"together": [both], "job first": [both[:1], both[1:]], "handler first": [both[1:], both[:1]]}[
+            order
+        ]:
+            assert Job.objects.filter(pk__in=ids).requeue().changed == len(ids)
+        succeed_and_delete(job)
+        advance_time("1h")
 
-        assert (row(job.pk, "status"), handlers().get().status) == (("pending",), "cancelled")
+        assert handled() == [f"handled {job.pk} KeyError"]
+
+    @pytest.mark.parametrize("is_recovered_first", [False, True])
+    def test_a_handler_that_a_lost_worker_had_only_prefetched_does_not_start(self, is_recovered_first):
+        job = dead_letter()
+        expire_lease(claim_one().id)
+
+        if is_recovered_first:
+            Job.objects.recover()
+        job.requeue()
+        Job.objects.recover()
+        succeed_and_delete(job)
+        advance_time("1h")
+
+        assert (handled(), handlers().get().status) == ([], "cancelled")
+
+    def test_a_stopped_handler_stays_stopped_if_it_is_requeued_itself(self):
+        dead_letter().requeue()
+
+        assert handlers().get().requeue()
+        run_jobs(queue_names=["email"])
+
+        assert (handled(), handlers().get().status) == ([], "cancelled")
+
+    def test_a_handler_whose_claim_is_lost_is_not_called(self):
+        dead_letter()
+        prefetched = claim_one()
+        expire_lease(prefetched.id)
+        Job.objects.recover()
+
+        result = Job.objects.settle([attempt.run(prefetched, None).outcome])
+
+        assert (handled(), len(result.lost), handlers().get().status) == ([], 1, "pending")
+
+    def test_a_call_is_on_record_if_the_process_dies_in_it(self):
+        job = dead_letter("stubborn")
+        claimed = claim_one()
+        attempt.run(claimed, None)  # Its outcome is never written.
+        expire_lease(claimed.id)
+        Job.objects.recover()
+
+        job.requeue()
+        succeed_and_delete(job)
+        advance_time("1h")
+
+        assert handled() == [f"handled {job.pk} KeyError"]
 
     def test_a_failed_handler_that_is_requeued_alone_runs(self):
         job = dead_letter()
@@ -359,6 +412,65 @@ class TestRequeue:
         assert "Its handler waits." in caplog.text
 
 
+@pytest.mark.django_db(transaction=True)  # An effect must outlast the handler's rollback.
+class TestAtomicHandler:
+    def fail_both(self, how):
+        job_id = deliver.enqueue(how).job_id
+        run_jobs()
+        assert not handled()
+        return Job.objects.get(pk=job_id)
+
+    def finish(self, job):
+        succeed_and_delete(job)
+        advance_time("1h")
+        return handled(), Job.objects.for_task(refund_atomically).get().status
+
+    @pytest.mark.parametrize("how", ["error", "snooze", "refused"])
+    def test_a_requeue_stops_it_if_nothing_outlasted_the_rollback(self, how):
+        job = self.fail_both(how)
+
+        job.requeue()
+
+        assert self.finish(job) == ([], "cancelled")
+
+    @pytest.mark.parametrize("how", ["happened", "unknown"])
+    @pytest.mark.parametrize("is_requeued_too", [False, True])
+    def test_it_finishes_if_it_has_an_effect(self, how, is_requeued_too):
+        job = self.fail_both(how)
+        if is_requeued_too:
+            advance_time("1h")
+
+        assert Job.objects.filter(status="failed").requeue().changed == 1 + is_requeued_too
+
+        assert self.finish(job) == (["handled atomically"], "done")
+
+    def test_it_finishes_if_its_effect_was_repeated_elsewhere(self):
+        job = self.fail_both("unknown")
+        once("refund", lambda: None, unknown="repeat")
+        assert Effect.objects.get().job_id is None
+
+        job.requeue()
+
+        assert self.finish(job) == (["handled atomically"], "done")
+
+    def test_an_effect_that_it_only_read_is_not_its_own(self):
+        once("refund", lambda: None)
+        job = self.fail_both("happened")
+
+        job.requeue()
+
+        assert self.finish(job) == ([], "cancelled")
+
+    def test_without_a_requeue_it_is_retried(self):
+        job = self.fail_both("error")
+
+        job.discard()
+        Mark.objects.create(note=REPAIRED)
+        advance_time("1h")
+
+        assert handled() == ["handled atomically"]
+
+
 class TestRefusal:
     def test_doctor_the_overview_and_the_page_report_it(self, admin, in_english):
         with refusing_handlers():
@@ -378,6 +490,17 @@ class TestRefusal:
 
         assert (handled(), handlers().get().pk) == ([f"handled {job.pk} KeyError"], job.handler_job_id)
         assert not problems("refused_handler")
+
+    @pytest.mark.parametrize("is_refused", [False, True])
+    def test_a_new_column_gets_its_default(self, is_refused):
+        run_sql("ALTER TABLE django_pgqueue_job ADD COLUMN extra int NOT NULL DEFAULT 7")
+        with refusing_handlers() if is_refused else nullcontext():
+            job = dead_letter()
+        assert DeferredCall.objects.exists() is is_refused
+
+        advance_time("1m")
+
+        assert handled() == [f"handled {job.pk} KeyError"]
 
     def test_a_requeue_drops_only_its_own(self):
         with refusing_handlers():
@@ -407,8 +530,14 @@ class TestDisplay:
         assert f'href="{page_of(handler)}"' in own.text
         assert f'href="{page_of(job)}"' in its.text
 
-    def test_the_page_says_why_a_handler_was_cancelled(self, viewer, in_english):
-        dead_letter().requeue()
+    @pytest.mark.parametrize("is_prefetched", [False, True])
+    def test_the_page_says_why_a_handler_was_cancelled(self, viewer, in_english, is_prefetched):
+        job = dead_letter()
+        prefetched = claim_one() if is_prefetched else None
+
+        job.requeue()
+        if prefetched:
+            Job.objects.settle([attempt.run(prefetched, None).outcome])
 
         assert "because its dead letter was requeued." in text_of(viewer.get(page_of(handlers().get())))
 

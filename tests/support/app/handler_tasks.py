@@ -7,7 +7,7 @@ from django.db import connection
 from django.tasks import task as django_task
 from django.views.decorators.debug import sensitive_variables
 
-from django_pgqueue import Cancel, Fail, Snooze, Unavailable, task
+from django_pgqueue import Cancel, Fail, Snooze, Unavailable, once, task
 from django_pgqueue.exceptions import Hold
 
 from .models import Mark
@@ -58,6 +58,31 @@ def work(context, how, when=None):
 def work_atomically(how, when=None):
     Mark.objects.create(note="rolled back")
     raise KeyError(how)
+
+
+def call_provider(how):
+    if Mark.objects.filter(note=REPAIRED).exists():
+        return
+    match how:
+        case "refused":
+            raise ConnectionRefusedError
+        case "unknown":
+            raise TimeoutError
+
+
+@task(atomic=True, max_attempts=2, queue_name="email")
+def refund_atomically(how):
+    Mark.objects.create(note="handled atomically")
+    if how in ("refused", "unknown", "happened"):
+        once("refund", call_provider, how, unknown="repeat", nothing_happened=ConnectionRefusedError)
+    if not Mark.objects.filter(note=REPAIRED).exists():
+        raise Snooze("1m") if how == "snooze" else OSError("The handler fails too.")
+
+
+@task(on_dead_letter=refund_atomically, max_attempts=1)
+def deliver(how):
+    if not Mark.objects.filter(note=REPAIRED).exists():
+        raise KeyError(how)
 
 
 @task(max_attempts=1)
