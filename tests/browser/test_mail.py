@@ -5,7 +5,7 @@ from django.core import mail
 
 from django_pgqueue.testing import run_jobs
 from tests.mail.conftest import _allow_old_settings, _mail_app, _new_process, smtp  # noqa: F401
-from tests.mail.helpers import ADA, GONE, GREY, LINK, mail_jobs, readers, retry_now, statuses
+from tests.mail.helpers import ADA, GONE, GREY, LINK, TOKEN, mail_jobs, readers, retry_now, statuses
 from tests.support.admin_pages import LIST, OVERVIEW, page_of
 
 from .conftest import NARROW_AND_WIDE, check_page
@@ -26,10 +26,10 @@ def test_a_viewer_cannot_read_a_reset_link_that_a_refusal_quotes(replies, visit)
 
     for url in (OVERVIEW, LIST, f"{LIST}dead-letters/", page_of(mail_jobs().get())):
         page.goto(url)
-        assert "a-secret-token" not in page.content()
+        assert TOKEN not in page.content()
     assert "Spam URL: https://shop.example/..." in page.locator("#pgqueue-latest").inner_text()
 
-    page.goto(f"{LIST}?q=a-secret-token")
+    page.goto(f"{LIST}?q={TOKEN}")
     assert page.locator("#result_list").count() == 0
 
 
