@@ -50,6 +50,10 @@ class TaskSource:
         """Read a job's expiry from its *metadata*."""
         return self._call_optional("expiry_of", metadata)
 
+    def name_in_assertion(self, task: object) -> str | None:
+        """Return the name of *task* if it is one of the other framework's, so that a test can look for its jobs."""
+        return self._call_optional("name_in_assertion", task)
+
     def watch_early_imports(self) -> Any:
         """Return an `ImportWatch` for ``--preload all``, or ``None``. See `worker.early_fork`."""
         return self._call_optional("watch_early_imports")

@@ -7,6 +7,7 @@ from unittest.mock import ANY, Mock
 
 import pytest
 from celery import signals
+from celery.concurrency.prefork import TaskPool
 from celery.exceptions import TimeLimitExceeded, WorkerLostError
 from celery.utils.dispatch import Signal
 from celery.utils.log import task_logger
@@ -60,7 +61,7 @@ def test_a_worker_of_another_backend_is_not_initialized(process):
 
 
 def test_each_startup_signal_has_celerys_arguments(app, process):
-    worker = SimpleNamespace(app=app, hostname=jobs.node_name(), concurrency=1)
+    worker = SimpleNamespace(app=app, hostname=jobs.node_name(), concurrency=1, pool_cls=TaskPool)
     of_worker = {"sender": worker.hostname, "instance": worker, "conf": ANY}
     of_logs = {
         "sender": None,

@@ -199,13 +199,13 @@ class TestConvertingACeleryTask:
     def _keep_the_task_out_of_other_celery_apps(self, monkeypatch):
         monkeypatch.setattr(celery, "shared_task", partial(celery.Celery(set_as_current=False).task, shared=False))
 
-    def test_the_celery_task_of_the_old_name_calls_the_new_one(self, shop):
-        old, new = shop.tasks.send_receipt_from_celery, mock.Mock(wraps=shop.tasks.send_receipt)
+    def test_the_celery_task_of_the_old_name_gives_the_new_one_a_job_of_its_own(self, shop):
+        old = shop.tasks.send_receipt_from_celery
 
-        with mock.patch.object(shop.tasks, "send_receipt", new):
-            old.run(7)
+        old.run(7)
 
-        assert (old.name, new.call.call_args) == ("shop.tasks.send_receipt", mock.call(7))
+        assert old.name == "shop.tasks.send_receipt"
+        assert Job.objects.for_task(shop.tasks.send_receipt).values_list("args", "max_attempts").get() == ([7], 1)
 
 
 class TestKeepingASecret:
