@@ -5,8 +5,10 @@ import os
 import subprocess
 import sys
 from importlib.metadata import version
+from pathlib import Path
 from types import ModuleType
 
+import anyio
 import psycopg
 import pytest
 from asgiref import local, sync
@@ -89,6 +91,33 @@ def test_doctor_reports_a_change_of_django_that_breaks_masking(monkeypatch, caps
         call_command("pgqueue", "doctor", "--tasks")
 
     assert capsys.readouterr().out.startswith("ERROR    This version of django_pgqueue can't mask")
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize(("old", "new"), [("context", "variables"), ("WorkerThread", "Runner"), ("", None)])
+def test_workers_and_doctor_refuse_an_anyio_whose_calls_cannot_be_found(monkeypatch, capsys, tmp_path, old, new):
+    source = Path(anyio.__file__).with_name("_backends").joinpath("_asyncio.py").read_text()
+    (backends := tmp_path / "anyio" / "_backends").mkdir(parents=True)
+    backends.with_name("__init__.py").write_text("raise AssertionError('anyio was imported')")
+    if new:
+        (backends / "_asyncio.py").write_text(source.replace(old, new))
+    monkeypatch.delitem(sys.modules, "anyio")
+    monkeypatch.syspath_prepend(tmp_path)
+    job = tasks.add.enqueue(1, 2)
+
+    with pytest.raises(CommandError, match=f"with anyio {version('anyio')}: .*pip install --upgrade anyio"):
+        call_command("runworker", "--burst")
+    with pytest.raises(SystemExit, match="1"):
+        call_command("pgqueue", "doctor", "--tasks")
+
+    assert "ERROR    This version of django_pgqueue can't run jobs with anyio" in capsys.readouterr().out
+    assert row(job.job_id, "status", "claim_version") == ("pending", 0)
+
+
+def test_anyio_is_optional(monkeypatch):
+    monkeypatch.setitem(sys.modules, "anyio", None)
+
+    assert private_names.incompatibility() is None
 
 
 WITHOUT_NAMES = """

@@ -2,7 +2,7 @@
 Find the calls that an interrupted attempt has in threads that aren't the worker's.
 
 Those pools don't tell the worker about their calls, so this reads the threads' stacks. If a pool's code changes, its
-calls are no longer found, and only outlive their attempt.
+calls are no longer found, and only outlive their attempt. Workers therefore refuse an unknown anyio (`anyio_threads`).
 """
 
 import asyncio
@@ -16,6 +16,7 @@ from typing import Any
 from django_pgqueue.core import clock
 from django_pgqueue.exceptions import Interruption
 from django_pgqueue.execution.current import ResourceOwner, current_resources
+from django_pgqueue.worker import anyio_threads
 from django_pgqueue.worker.slots.frames import frames_of
 from django_pgqueue.worker.slots.interruption import REPEAT_SECONDS
 from django_pgqueue.worker.slots.thread_connections import last_user_of
@@ -77,13 +78,14 @@ def find_calls(resources: ResourceOwner, awaited: Collection[object]) -> Iterato
 
 def work_of(thread: threading.Thread) -> Work:
     """Return the outermost call of a pool that *thread* is running."""
-    work = None
+    work: object = None
+    callee = None
     for frame in frames_of(thread):
-        name = frame.f_code.co_qualname
-        if name == "_WorkItem.run":
+        if frame.f_code.co_qualname == "_WorkItem.run":
             work = getattr(frame.f_locals.get("self"), "future", None)
-        elif name == "WorkerThread._run_job":  # anyio
-            work = frame.f_locals.get("context", work)
+        elif (context := anyio_threads.context_in(thread, frame, callee)) is not None:
+            work = context
+        callee = frame
     return work if isinstance(work, Future | Context) else None
 
 
