@@ -64,6 +64,41 @@ def calls(connection: Connection) -> list[CallShape]:
     return [CallShape(*row) for row in fetch(connection, CALLS_SQL, {"limit": SAMPLE_LIMIT})]
 
 
+class StoredHandler(NamedTuple):
+    """The *path* of a handler that a number of live *jobs* store, and whether any of them *is_due* or running."""
+
+    path: str
+    job_id: int
+    jobs: int
+    is_due: bool
+
+
+# A deploy checks its code before ``migrate``, and the tables of older releases lack the column.
+HAS_HANDLERS_SQL = """
+SELECT 1 FROM pg_attribute WHERE attrelid = 'django_pgqueue_job'::regclass AND attname = 'on_dead_letter'
+"""
+
+_HANDLER_COLUMNS = """id, on_dead_letter ->> 'task_path' AS path,
+       status <> 'held' AND available_at <= statement_timestamp() AS is_due"""
+HANDLERS_SQL = f"""
+SELECT path, min(id), count(*), bool_or(is_due)
+  FROM (
+    {LIVE_JOBS_SAMPLE.format(columns=_HANDLER_COLUMNS)}
+    UNION
+    (SELECT {_HANDLER_COLUMNS} FROM django_pgqueue_job WHERE status = 'running' ORDER BY lease_until LIMIT %(limit)s)
+  ) AS job
+ WHERE path IS NOT NULL
+ GROUP BY path
+ ORDER BY path
+"""
+
+
+def stored_handlers(connection: Connection) -> list[StoredHandler]:
+    if not fetch(connection, HAS_HANDLERS_SQL, {}):
+        return []
+    return [StoredHandler(*row) for row in fetch(connection, HANDLERS_SQL, {"limit": SAMPLE_LIMIT})]
+
+
 class StoredSchedule(NamedTuple):
     """An enabled schedule that is not defined in code, with its call signature as in `CallShape`, and its timing."""
 
