@@ -188,6 +188,7 @@ def test_all_errors_are_reported_together(settings):
         ("NOTIFY", "NEVER", "never"),
         ("REUSE_CONNECTIONS", "False", Reuse.NEVER),
         ("REUSE_CONNECTIONS", " Always", Reuse.ALWAYS),
+        ("REUSE_CONNECTIONS", "persistent", Reuse.PERSISTENT),
         ("MAX_JSON_BYTES", "4M", 4 * 1024 * 1024),
         ("MIDDLEWARE", ["shop.Tenant"], ("shop.Tenant",)),
         ("CAPTURE_LOG_LINES", "50", 50),

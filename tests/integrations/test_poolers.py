@@ -217,6 +217,7 @@ def test_a_statement_is_cancelled_through_the_pooler(libpq):
         ("transaction", 5, "always", "info", "pooler in transaction mode", False),
         ("session", 5, True, "info", "pooler in session mode", False),
         ("session", 5, "always", "warning", "roles, settings and locks", False),
+        ("session", 5, "persistent", "warning", '"persistent", but the pooler is in session mode', False),
         ("session", 1, True, "info", "could not be tested", False),
     ],
 )

@@ -171,6 +171,15 @@ def test_the_settings_for_a_search_path_put_the_tables_into_that_schema(tmp_path
     assert shop.sql("SELECT status FROM jobs.django_pgqueue_job") == [("done",)]
 
 
+def test_the_settings_for_persistent_connections_pass_the_checks_and_run_jobs(shop):
+    shop.configure(block_with("operations/tuning.md", "persistent").text)
+    shop.shell("work.enqueue('pending')")
+
+    shop.type(BURST)
+
+    assert shop.sql("SELECT status FROM django_pgqueue_job") == [("done",)]
+
+
 def test_the_settings_and_the_command_for_a_pooler_run_jobs_which_the_sql_views_count(shop):
     shop.configure(block_with("operations/pgbouncer.md", "REUSE_CONNECTIONS").text)
     shop.leave_jobs()

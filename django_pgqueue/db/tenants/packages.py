@@ -11,6 +11,7 @@ from django.db.utils import load_backend
 from django_pgqueue.core.conf import package_setting
 
 NAMES = {"django_tenants", "tenant_schemas", "django_pgschemas"}
+RLS_NAME = "django_rls_tenants"
 
 
 class Package(Protocol):
@@ -140,6 +141,13 @@ def is_per_thread() -> bool:
 def aliases() -> set[str]:
     """Return the aliases of the databases whose backend sets the tenant's search path."""
     return {alias for alias in connections if packages_of(connections[alias].__class__)}
+
+
+def installed_packages() -> set[str]:
+    """Return the project's packages that keep a tenant in the database session, including one without schemas."""
+    of_backends = {name for alias in connections for name in packages_of(connections[alias].__class__)}
+    of_apps = {entry.partition(".")[0] for entry in package_setting("INSTALLED_APPS", ())}
+    return of_backends | (of_apps & {RLS_NAME})
 
 
 def tenant_apps() -> list[str]:

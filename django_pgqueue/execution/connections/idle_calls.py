@@ -8,6 +8,8 @@ ordinary way, and then uses idle sessions only if that setup has changed nothing
 If no session is idle, one is opened and left in the pool for the task. Where each job logs in, as behind a pooler, the
 call then costs no second login. A pooler's session is left only if the task's previous run has connected.
 
+A session that `persistent` has set aside is preferred. It has the previous job's state, as it will for the task.
+
 Unlike a prepared statement, a function keeps its plan when the session is reset.
 """
 
@@ -24,9 +26,9 @@ from django_pgqueue.db.client.credentials import NoParameters, connection_parame
 from django_pgqueue.db.running import ALONE_SQL
 from django_pgqueue.execution.current import ConnectionUse, current, current_resources
 
-from . import session_pool
+from . import persistent, session_pool
 from .pooling_backends import is_third_party
-from .sessions import PoolerSession, SessionRequest, session_of
+from .sessions import PoolerSession, SessionRequest, TaskSession, session_of
 
 logger = logging.getLogger("django_pgqueue")
 
@@ -59,6 +61,8 @@ def call_in_idle_session(wrapper: BaseDatabaseWrapper, call: str, values: Mappin
         sql, values = ROLE_SQL + sql, {**values, "pgqueue_role": role}
     is_needed = wrapper.alias in _used_aliases.get(current.get().task_path, ())
     try:
+        if persistent.resume(wrapper) and (session := session_of(wrapper.connection)):
+            return _run_in_resumed(wrapper, session, ALONE_SQL + sql, values) > 0
         count = session_pool.run_in_idle_session(
             wrapper, ALONE_SQL + sql, values, may_log_in=_may_log_in[wrapper.alias], is_needed=is_needed
         )
@@ -72,6 +76,14 @@ def call_in_idle_session(wrapper: BaseDatabaseWrapper, call: str, values: Mappin
         _may_call[wrapper.alias, call] = False
         return None
     return None if count is None else count > 0
+
+
+def _run_in_resumed(wrapper: BaseDatabaseWrapper, session: TaskSession, sql: str, values: Mapping[str, Any]) -> int:
+    try:
+        return session.run(sql, values)
+    except BaseException:
+        wrapper.close()  # It may have unread results.
+        raise
 
 
 def watch_connections() -> None:

@@ -191,8 +191,8 @@ class Listener(RestartingThread):
         reuse = Reuse(self._config.reuse_connections)
         if is_transaction_mode and (advice := poolers.reuse_advice(reuse)):
             logger.info("%s", advice)
-        elif not is_transaction_mode and reuse is Reuse.ALWAYS:
-            logger.warning("%s %s", poolers.SESSION_MODE_WARNING, poolers.SESSION_MODE_HINT)
+        elif not is_transaction_mode and (warning := poolers.session_mode_warning(reuse)):
+            logger.warning("%s %s", warning, poolers.SESSION_MODE_HINT)
 
     def _fall_back_to_polling(self) -> None:
         """Warn once that notifications do not arrive, and wait until it is time to probe again."""
