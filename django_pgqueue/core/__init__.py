@@ -13,5 +13,5 @@ a task's, and `keys` and `limits` for concurrency groups.
 - Text: `text`, `formatting`.
 - The process: `system`, `loggers`, `web_modules`.
 
-These modules keep their paths, which pickled objects and the fingerprints of errors contain.
+These modules keep their paths, which the fingerprints of errors contain.
 """

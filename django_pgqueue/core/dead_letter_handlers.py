@@ -18,8 +18,9 @@ is requeued, it runs only if it may already have done something. Each attempt ch
 import json
 import sys
 from contextlib import suppress
+from dataclasses import dataclass, fields
 from inspect import Parameter
-from typing import Any, NamedTuple
+from typing import Any
 
 from django.tasks.base import Task
 
@@ -32,7 +33,8 @@ REFUSED_OPTIONS = ("on_dead_letter", "job_key", "order_key", "expires")
 STOPPED_TEXT = "was requeued before this handler"  # part of the last error of a handler that a requeue has stopped
 
 
-class DeadLetter(NamedTuple):
+@dataclass(frozen=True)
+class DeadLetter:
     """
     The failure that a handler reacts to: the job, its *metadata* as last saved, and its last error.
 
@@ -52,7 +54,7 @@ class DeadLetter(NamedTuple):
             stored = json.loads(text or "null")
             if isinstance(stored, dict) and type(stored.get("job_id")) is int:
                 defaults: dict[str, Any] = {"task_path": "", "metadata": {}}
-                return cls(**defaults | {name: stored[name] for name in cls._fields if name in stored})
+                return cls(**defaults | {each.name: stored[each.name] for each in fields(cls) if each.name in stored})
         return None
 
 

@@ -7,5 +7,6 @@ Read `detection` first, which runs the checks. Most other modules have the messa
 """
 
 from .detection import find_problems, locked_tables
+from .problem import Link, Problem, Severity
 
-__all__ = ["find_problems", "locked_tables"]
+__all__ = ["Link", "Problem", "Severity", "find_problems", "locked_tables"]

@@ -1,6 +1,7 @@
 """Problems with locks: blocked tasks and sessions, and locked job tables."""
 
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 
 from django.utils.translation import gettext, ngettext
 
@@ -96,6 +97,6 @@ def _with_remedy(problem: Problem, holder: Session) -> Problem:
     """Add to the remedy of *problem* how to free the lock of *holder*."""
     before = problem.remedy and f"{problem.remedy} "
     if not holder.pid:
-        return problem._replace(remedy=before + gettext("Find it in pg_prepared_xacts, and commit it or roll it back."))
+        return replace(problem, remedy=before + gettext("Find it in pg_prepared_xacts, and commit it or roll it back."))
     remedy = before + gettext("If the session is not needed, terminate it: %(command)s")
-    return problem._replace(remedy=remedy).with_command(f"SELECT pg_terminate_backend({holder.pid})")
+    return replace(problem, remedy=remedy).with_command(f"SELECT pg_terminate_backend({holder.pid})")

@@ -87,7 +87,7 @@ class TestCounts:
         ],
     )
     def test_the_text_names_each_job_once_also_after_a_cache_has_stored_it(self, numbers, text):
-        counts = DependencyCounts(**dict(zip(["total", "done", "failed", "cancelled"], numbers, strict=True)))
+        counts = DependencyCounts(*numbers)
 
         assert {str(each) for each in (counts, pickle.loads(pickle.dumps(counts)), copy.copy(counts))} == {text}
 

@@ -61,7 +61,7 @@ class TestEnqueuing:
         how, when, metadata, failure = run_jobs()[-1].return_value
 
         assert (how, when, metadata) == ("position", date(2030, 1, 2), {"batch": 1})
-        assert DeadLetter(**failure) == (
+        assert DeadLetter(**failure) == DeadLetter(
             job_id,
             work.module_path,
             {"batch": 1, "row": 9},

@@ -9,7 +9,7 @@ from django.db.models import F, Q
 
 from django_pgqueue.core.states import Status
 from django_pgqueue.db import done_jobs
-from django_pgqueue.models import Job, JobAttempt, querysets
+from django_pgqueue.models import Changed, Job, JobAttempt, querysets
 from django_pgqueue.models.finding import analysis, hints, lists, reader, strategies, table
 from django_pgqueue.models.finding.table import has_id
 from django_pgqueue.models.search import with_last_error
@@ -100,7 +100,7 @@ def test_any_filter_selects_the_same_jobs(seed):
             shaped = random.choice(
                 [jobs, jobs.reverse(), jobs.distinct(), jobs.select_for_update(), jobs.values("args")]
             )
-            assert shaped.unhold(changed.append) == (len(held), 0, len(expected) - len(held), 0, 0)
+            assert shaped.unhold(changed.append) == Changed(len(held), 0, len(expected) - len(held), 0, 0)
             assert [pk for batch in changed for pk in sorted(batch)] == held
             transaction.set_rollback(True)
 
@@ -126,7 +126,7 @@ def test_negations_and_alternatives_narrow_nothing_and_batches_follow_the_ids(se
     held, total = sorted(jobs.filter(status="held").values_list("pk", flat=True)), jobs.count()
 
     assert sorted(hints.by_ids(jobs, ids).values_list("pk", flat=True)) == sorted(jobs.values_list("pk", flat=True))
-    assert jobs.unhold(changed.append) == (len(held), 0, total - len(held), 0, 0)
+    assert jobs.unhold(changed.append) == Changed(len(held), 0, total - len(held), 0, 0)
     assert [pk for batch in changed for pk in sorted(batch)] == held
 
 
@@ -179,7 +179,7 @@ def test_an_action_takes_small_steps_if_large_ones_exceed_the_statement_timeout(
     run_sql("SET LOCAL statement_timeout = '1s'")
 
     with failing_large_reads("SELECT pg_sleep(60)"):
-        assert jobs.unhold() == (1, 0, 20, 0, 0)
+        assert jobs.unhold() == Changed(1, 0, 20, 0, 0)
 
 
 @pytest.mark.parametrize("timeout", ["0", "1h"])

@@ -10,7 +10,7 @@ from django.test.utils import CaptureQueriesContext
 
 from django_pgqueue import registry
 from django_pgqueue.db.controls import shared_keys
-from django_pgqueue.models import Job, querysets
+from django_pgqueue.models import Changed, Job, querysets
 from tests.support.app import tasks
 from tests.support.helpers import run_sql
 from tests.support.jobs import build_job, make_job
@@ -73,7 +73,7 @@ def test_one_job_is_chosen_for_each_key_and_the_most_urgent_come_first(seed, mon
             transaction.set_rollback(True)
 
     expected = sorted(job.pk for job in one_for_each_key(jobs, lambda job: job.pk))
-    assert dead.dry_run().requeue() == dead.requeue() == (len(expected), 0, 0, len(jobs) - len(expected), 0)
+    assert dead.dry_run().requeue() == dead.requeue() == Changed(len(expected), 0, 0, len(jobs) - len(expected), 0)
     assert sorted(requeued()) == expected
 
 

@@ -21,8 +21,7 @@ SELECT count(*), count(*) FILTER (WHERE status = 'done'),
 
 
 def counts(connection: Connection, job_id: int) -> DependencyCounts:
-    [(total, done, failed, cancelled)] = fetch(connection, COUNTS_SQL, {"id": job_id})
-    return DependencyCounts(total=total, done=done, failed=failed, cancelled=cancelled)
+    return DependencyCounts(*fetch(connection, COUNTS_SQL, {"id": job_id})[0])
 
 
 class Stuck(NamedTuple):

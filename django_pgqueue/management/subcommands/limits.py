@@ -83,7 +83,7 @@ def _row(override: Override) -> dict[str, Any]:
     text = describe_override(override)
     if override.reference != override.group:
         text += f" Refer to it as {override.reference}."
-    values = override._asdict()
+    values = dict(vars(override))
     return {**_as_object(values.pop("limits")), **values, "text": text}
 
 

@@ -2,6 +2,7 @@
 
 import os
 import time
+from dataclasses import asdict
 
 from django.db import connection
 from django.tasks import task as django_task
@@ -23,7 +24,7 @@ def handle(context, how, when=None):
         raise Unavailable("The provider is down.")
     failure = context.dead_letter
     Mark.objects.create(note=f"handled {failure.job_id} {failure.error_class.rpartition('.')[2]}")
-    return [how, when, context.metadata, failure._asdict()]
+    return [how, when, context.metadata, asdict(failure)]
 
 
 @task(takes_context=True, on_dead_letter=handle, max_attempts=1)
