@@ -40,4 +40,7 @@ TASKS = {
         },
     }
 }
+if reuse := os.environ.get("CHAOS_REUSE"):
+    DATABASES["default"]["CONN_MAX_AGE"] = 600
+    TASKS["default"]["OPTIONS"]["REUSE_CONNECTIONS"] = reuse
 USE_TZ = True
