@@ -74,6 +74,13 @@ def failed_dependencies_of(job: Job) -> JobQuerySet[Job]:
     return dependencies_of(job).filter(status__in=[Status.FAILED, Status.CANCELLED])
 
 
+def has_outdated_result(job: Job) -> bool:
+    """Return whether *job* is done, although a dependency was or is unfinished after its last attempt began."""
+    if job.status != Status.DONE or job.claimed_at is None:
+        return False
+    return dependencies_of(job).exclude(finished_at__lte=job.claimed_at).exists()
+
+
 def dependents_of(job: Job) -> JobQuerySet[Job]:
     """Return the jobs that depend on *job*."""
     ids = JobDependency.objects.using(database_of(job)).filter(depends_on=job.pk).values("job")

@@ -19,6 +19,7 @@ from tests.support.app.tasks import add, nothing
 from tests.support.app.tenant_tasks import report
 from tests.support.forms import submit_form
 from tests.support.jobs import make_job
+from tests.support.rows import HOUR, ago
 from tests.support.tenants import project_with_tenants, schema_context
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("in_english")]
@@ -190,6 +191,24 @@ class TestRequeuing:
         page = text_of(admin.get(page_of(Batch([status]).summary)))
 
         assert [each for each in ("failed", "cancelled") if f"Requeue {each} dependencies" in page] == buttons
+
+    def test_a_done_summary_is_out_of_date_after_a_requeue(self, admin):
+        def page():
+            return admin.get(page_of(summary))
+
+        rows = [make_job("done", finished_at=ago(HOUR)), make_job("failed", finished_at=ago(HOUR), args=[1, 2])]
+        summary = Job.objects.get(pk=nothing.using(depends_on=rows, on_dependency_failure="run").enqueue().job_id)
+        run_jobs()
+        assert "out of date" not in text_of(page())
+
+        admin.post(f"{LIST}{summary.pk}/requeue_dependencies/")
+        assert "out of date" in text_of(page())
+        run_jobs()
+        assert "out of date" in text_of(page()) and 'id="pgqueue-run_again"' in page().text
+
+        summary = Job.objects.get(pk=summary.pk).run_again()
+        run_jobs()
+        assert Job.objects.get(pk=summary.pk).status == "done" and "out of date" not in text_of(page())
 
     def test_the_first_button_takes_only_dead_letters(self, admin, batch):
         admin.post(f"{LIST}{batch.summary.pk}/requeue_dependencies/")

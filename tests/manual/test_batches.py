@@ -3,10 +3,13 @@
 import json
 import os
 from collections import Counter
+from datetime import timedelta
 
 import pytest
 from django.db import transaction
+from django.utils import timezone
 
+from django_pgqueue.core.outcomes import MAX_SNOOZES
 from django_pgqueue.models import Job, Schedule
 from tests.support.app.models import Mark
 from tests.support.documents import DOCS, ROOT, blocks
@@ -39,9 +42,18 @@ from django.db import connection
 from django_pgqueue import Fail
 from tests.support.app.models import Mark
 
-@task(priority=100)
+def progress(pk):
+    return Upload.objects.get(pk=pk).progress()
+
+def start_several(*files):
+    uploads = [start(rows) for rows in files]
+    whole = summarize.using(depends_on=[each.summary_id for each in uploads], on_dependency_failure="run")
+    whole.enqueue(Upload.objects.create().pk)
+    return [each.pk for each in uploads]
+
+@task(priority=100, atomic=True)
 def view(name, *args):
-    result = {"start": start, "retry": retry, "progress": lambda pk: Upload.objects.get(pk=pk).progress()}[name](*args)
+    result = globals()[name](*args)
     return getattr(result, "pk", result)
 """
 SETTINGS = """
@@ -140,9 +152,9 @@ def test_a_cancelled_batch_reports_what_it_imported_and_stays_cancelled(start_sh
     with barrier(1):
         upload = call("start", ["bad", "slow 1", "slow 2", "slow 3", *(f"slow later {n}" for n in range(50))])
         wait_at_barrier(1, SLOTS)
-        stop = enqueue("stop", upload)
+        enqueue("stop", upload)
         start_shop(slots=1)  # The first worker has no free slot.
-        wait_until(Job.objects.filter(pk=stop, snoozes__gt=0).exists, "the waiting rows to be cancelled")
+        wait_until(lambda: jobs("stop").count() > 1, "the waiting rows to be cancelled")
 
     [report] = reports()
     imported = len(notes("row"))
@@ -153,6 +165,28 @@ def test_a_cancelled_batch_reports_what_it_imported_and_stays_cancelled(start_sh
     assert report == f"{imported} of 54 done, 1 failed, {53 - imported} cancelled"
     assert reports()[1:] == [f"{imported + 1} of 54 done, {53 - imported} cancelled"]
     assert notes("row")[imported:] == ["bad"]
+
+
+def test_a_report_goes_ahead_of_the_rows_of_a_later_batch(start_shop):
+    start_shop(slots=1)
+
+    call("start_several", ["small"], [f"large {n}" for n in range(2000)])
+
+    wait_until(lambda: notes("report"), "the first report")
+    report = Mark.objects.get(note="report 1 of 1 done")
+    assert Mark.objects.filter(pk__lt=report.pk).count() < 1500
+
+
+def test_a_batch_of_batches_is_stopped_through_each_inner_batch(start_shop):
+    start_shop(slots=1)
+    with barrier(1):
+        uploads = call("start_several", ["slow 1", "slow 2"], ["slow 3", "slow 4"])
+        wait_at_barrier(1, 1)
+        for upload in uploads:
+            enqueue("stop", upload)
+
+    assert sorted(reports()) == ["0 of 2 done, 2 cancelled", "1 of 2 done, 1 cancelled", "2 of 2 done"]
+    assert notes("row") == ["slow 1"]
 
 
 def test_a_retry_after_the_report_sends_one_more(start_shop):
@@ -182,7 +216,10 @@ def test_a_summary_waits_for_a_row_that_was_requeued_after_its_release(start_sho
 
     wait_until(jobs("summarize").run_now)
     wait_until(jobs("summarize").filter(snoozes__gt=0).exists, "the summary to snooze")
+    assert (jobs("summarize").get().available_at - timezone.now()) * MAX_SNOOZES > timedelta(days=1)
     wait_until(jobs("import_row").unhold)
+    wait_until(lambda: not jobs("import_row").live().exists(), "the row to finish")
+    wait_until(jobs("summarize").run_now)
 
     assert reports() == ["2 of 2 done"]
 

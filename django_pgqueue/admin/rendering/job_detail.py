@@ -23,7 +23,7 @@ from django_pgqueue.models.calls import (
     stored_json,
     with_json_text,
 )
-from django_pgqueue.models.dependencies import dependencies_of, dependents_of, shown_counts
+from django_pgqueue.models.dependencies import dependencies_of, dependents_of, has_outdated_result, shown_counts
 from django_pgqueue.monitoring.wait_reasons import deferred_call
 
 from . import tracebacks
@@ -148,7 +148,13 @@ def dependencies(job: Job, list_url: str, now: datetime, read_calls: CallReader)
     failed = _related(dead_letters, list_url, now, read_calls) if counts.failed > counts.cancelled else []
     others = dependencies_of(job).filter(status=Status.CANCELLED) if counts.cancelled else dependencies_of(job)
     shown = failed or _related(others, list_url, now, read_calls)
-    return {"counts": counts, "text": str(counts), "has_dead_letters": bool(failed), "jobs": shown}
+    return {
+        "counts": counts,
+        "text": str(counts),
+        "has_dead_letters": bool(failed),
+        "jobs": shown,
+        "have_changed": has_outdated_result(job),
+    }
 
 
 def dependents(job: Job, list_url: str, now: datetime, read_calls: CallReader) -> list[Fact]:
