@@ -36,7 +36,7 @@ HANDLERS_SQL = """
 SELECT (dead_letter ->> 'job_id')::bigint, (dead_letter ->> 'claim_version')::bigint, args ->> 0, id, status,
        ARRAY(SELECT job_id FROM chaos_handled WHERE handler_id = id)
   FROM django_pgqueue_job
- WHERE task_path = 'tests.chaos.tasks.handler'
+ WHERE dead_letter IS NOT NULL
 """
 
 

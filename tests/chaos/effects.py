@@ -42,12 +42,12 @@ OPTIONS = {
 PAUSE_SECONDS = 0.1  # Between connection attempts.
 
 
-def record(context: Any, kind: str, token: str) -> None:
+def record(context: Any, kind: str, token: str, statement: str = RECORD_SQL) -> None:
     values = _values(context, kind, token)
     while True:
         try:
             with psycopg.connect(os.environ["CHAOS_OUTSIDE"], **OPTIONS) as connection:
-                connection.execute(RECORD_SQL, values)
+                connection.execute(statement, values)
             return
         except psycopg.OperationalError:
             time.sleep(PAUSE_SECONDS)

@@ -20,6 +20,7 @@ class Kind(NamedTuple):
     is_once: bool = False  # Its effect must happen exactly once.
     has_child: bool = False  # Its effect includes enqueueing one "quick" job.
     is_requeued: bool = False  # A fault requeues its dead letters, so no job depends on one.
+    is_from_sql: bool = False  # It is enqueued with pgqueue_enqueue().
 
     @property
     def has_handler(self) -> bool:
@@ -60,6 +61,11 @@ KINDS = {
         Kind("limited", 3),  # Fails on the first attempt.
         Kind("limited_elsewhere", 3),  # Shares that limit from another queue.
         Kind("at_a_rate", 3),
+        # These four are checked in `limits`.
+        Kind("limited_from_sql", 4, is_from_sql=True),
+        Kind("at_a_rate_from_sql", 3, is_from_sql=True),
+        Kind("hopeless_with_limited_handler", 4, final_status="failed", is_requeued=True),
+        Kind("hopeless_with_handler_at_a_rate", 3, final_status="failed"),
         Kind("dependent", 8),  # Depends on some recent jobs of any kind.
         # Used only by --each.
         Kind("steady", 0),

@@ -11,9 +11,11 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable
+from types import SimpleNamespace
 from typing import NamedTuple
 
 import django.db
+from django.conf import settings
 from django.db import connection, transaction
 
 from .kinds import KINDS
@@ -47,6 +49,24 @@ class Ledger:
 
 class RolledBack(Exception):
     """Raised to roll back a transaction."""
+
+
+class SqlCaller(NamedTuple):
+    """Has a task's methods, but enqueues with ``pgqueue_enqueue()``."""
+
+    task_path: str
+
+    def enqueue(self, token: str) -> SimpleNamespace:
+        with connection.cursor() as cursor:
+            cursor.execute(
+                "SELECT pgqueue_enqueue(%s, jsonb_build_array(%s::text), max_attempts => %s)",
+                [self.task_path, token, settings.TASKS["default"]["OPTIONS"]["MAX_ATTEMPTS"]],
+            )
+            return SimpleNamespace(id=str(cursor.fetchone()[0]))
+
+    def enqueue_many(self, calls: list[list[str]]) -> None:
+        for call in calls:
+            self.enqueue(*call)
 
 
 class Producer(threading.Thread):
@@ -140,6 +160,8 @@ class Producer(threading.Thread):
         from . import tasks  # Requires django.setup().
 
         task = getattr(tasks, kind)
+        if KINDS[kind].is_from_sql:
+            return SqlCaller(task.module_path)
         if kind != "dependent" or not self._recent:
             return task
         chosen = dict(self._random.choices(self._recent, k=3))

@@ -9,10 +9,11 @@ from django.db import connection
 
 from django_pgqueue import task
 
-from . import dead_letters, effects
+from . import dead_letters, effects, limits
 from .kinds import LEASE_SECONDS, child_of
 
 LONGER_THAN_A_LEASE = LEASE_SECONDS * 1.5
+LONG_ENOUGH_TO_OVERLAP = 0.15
 
 
 class ExpectedError(Exception):
@@ -182,6 +183,42 @@ def limited_elsewhere(context, token):
 @task(takes_context=True, rate_limit="10/s")
 def at_a_rate(context, token):
     effects.record(context, "at_a_rate", token)
+
+
+@task(takes_context=True, max_running=limits.MAX_RUNNING)
+def limited_from_sql(context, token):
+    limits.record_call(context, "limited_from_sql", token)
+    time.sleep(LONG_ENOUGH_TO_OVERLAP)
+    effects.record(context, "limited_from_sql", token)
+
+
+@task(takes_context=True, rate_limit=f"{limits.STARTS_PER_SECOND}/s")
+def at_a_rate_from_sql(context, token):
+    limits.record_call(context, "at_a_rate_from_sql", token)
+    effects.record(context, "at_a_rate_from_sql", token)
+
+
+@task(takes_context=True, atomic=True, max_running=limits.MAX_RUNNING)
+def limited_handler(context, token):
+    limits.record_call(context, "limited_handler", token)
+    time.sleep(LONG_ENOUGH_TO_OVERLAP)
+    dead_letters.record_run(context)
+
+
+@task(takes_context=True, atomic=True, rate_limit=f"{limits.STARTS_PER_SECOND}/s")
+def handler_at_a_rate(context, token):
+    limits.record_call(context, "handler_at_a_rate", token)
+    dead_letters.record_run(context)
+
+
+@task(max_attempts=1, on_dead_letter=limited_handler)
+def hopeless_with_limited_handler(token):
+    raise ExpectedError(token)
+
+
+@task(max_attempts=1, on_dead_letter=handler_at_a_rate)
+def hopeless_with_handler_at_a_rate(token):
+    raise ExpectedError(token)
 
 
 @sync_to_async

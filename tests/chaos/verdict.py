@@ -4,7 +4,7 @@ from collections import Counter, defaultdict
 from collections.abc import Collection
 from typing import Any
 
-from . import dead_letters
+from . import dead_letters, limits
 from .kinds import KINDS, Kind, child_of
 from .producers import Fate, Ledger
 from .server import Server
@@ -37,6 +37,7 @@ MUST_BE_ZERO = (
     "atomic_doubled",
     "claims_run_twice",
     "wrong_handlers",
+    "limits_exceeded",
     "workers_lost",
 )
 SHOWN = 10  # Examples shown for each kind of violation.
@@ -77,6 +78,8 @@ class Verdict:
             self._add_violation("started_early", token, f"started before job {dependency} had finished")
         handlers = dead_letters.examine(server, rejected_ids)
         self.violations["wrong_handlers"] += handlers.violations
+        limited = limits.examine(server)
+        self.violations["limits_exceeded"] += limited.violations
         statuses = Counter(status for jobs in self._jobs.values() for _, status, _ in jobs)
         doubled = [token for token in enqueued if self._effects[token] > 1]
         self.numbers: dict[str, Any] = {
@@ -91,6 +94,7 @@ class Verdict:
             "refused_outcomes": len(self._refused),
             "dead_letters": handlers.causes,
             "handlers": handlers.statuses,
+            "limited_calls": limited.calls,
             **{name: len(self.violations[name]) for name in MUST_BE_ZERO},
         }
 
