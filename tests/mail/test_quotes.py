@@ -222,6 +222,18 @@ def test_a_backends_error_does_not_quote_it_either(smtp, monkeypatch, caplog, er
     assert other_error == f"{error_class.__name__}: The provider has refused it."
 
 
+def test_a_backoff_function_still_gets_the_backends_error(smtp, settings):
+    seen = []
+    options = settings.TASKS["default"].get("OPTIONS", {}) | {"BACKOFF": lambda error, result: seen.append(type(error))}
+    tasks = settings.TASKS | {"default": settings.TASKS["default"] | {"OPTIONS": options}}
+
+    with override_settings(TASKS=tasks, **mail_settings(smtp.port, f"{__name__}.Provider")):
+        error = error_for(reset())
+
+    assert (seen, statuses()) == ([RuntimeError], ["failed"])
+    assert MASKED_LINK in error and TOKEN not in stored_rows()
+
+
 def test_the_name_of_an_errors_class_is_no_quote():
     message = serialization.load(serialization.dump(mail.EmailMessage(body="A ConnectionRefusedError")))
 

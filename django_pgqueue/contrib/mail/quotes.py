@@ -19,6 +19,7 @@ from urllib.parse import unquote
 from uuid import UUID
 
 from django_pgqueue import Cancel, Fail, Retry, Snooze, Unavailable, sources
+from django_pgqueue.exceptions import reported_instead_of
 
 from .serialization import StoredMessage
 
@@ -73,7 +74,8 @@ def masking_errors(message: StoredMessage) -> Iterator[None]:
         masked = mask((text for _name, _space, text in parts), message)
         if all(text == each for text, each in masked.items()):
             raise
-        raise _with_text(error, "\n".join(name + space + masked[text] for name, space, text in parts)) from None
+        replacement = _with_text(error, "\n".join(name + space + masked[text] for name, space, text in parts))
+        raise reported_instead_of(error, replacement) from None
 
 
 def _with_text(error: Exception, text: str) -> Exception:
@@ -115,6 +117,8 @@ class _UnusualWords:
 
 def _unusual_parts(word: str) -> str:
     """Return *word* if a part of it is unusual, but without any long ordinary part, such as that of "Message-ID"."""
+    if "-" not in word:
+        return "" if _is_ordinary(word) else word
     parts = [each for each in word.split("-") if each]
     if all(map(_is_ordinary, parts)):
         return ""
