@@ -1,6 +1,8 @@
 """What support staff see of a message, and how they stop a mailing."""
 
+import importlib.util
 import re
+from functools import wraps
 from html import unescape
 
 import pytest
@@ -57,6 +59,20 @@ class TestSenders:
         pgqueue("cancel", "--search", f"sent_in={values_of('sent_in')[0]}")
 
         assert [each == "cancelled" for each in statuses()] == [True] * 25 + [False] * 2
+
+    @pytest.mark.parametrize(
+        "decorate", [wraps(BaseCommand.execute), lambda function: function], ids=["wraps", "plain"]
+    )
+    def test_a_project_may_wrap_every_command_before_the_app_is_imported(self, monkeypatch, decorate):
+        execute = BaseCommand.execute
+        monkeypatch.setattr(BaseCommand, "execute", decorate(lambda *args, **kwargs: execute(*args, **kwargs)))
+        spec = importlib.util.find_spec(f"{APP}.callers")
+        spec.loader.exec_module(callers := importlib.util.module_from_spec(spec))
+        monkeypatch.setattr(f"{APP}.senders.callers", callers)
+
+        call_command(Command())
+
+        assert (set(values_of("sent_from")), len(set(values_of("sent_in")))) == ({"manage.py test_admin"}, 2)
 
     def test_a_job_names_its_task(self):
         sender = mail_tasks.send.enqueue(ADA)

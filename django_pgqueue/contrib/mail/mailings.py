@@ -31,7 +31,7 @@ def choose_priority(number: int, usual: int) -> int:
 
 
 def _count_recent_messages(new: int) -> int:
-    times, now = senders.message_times(), time.monotonic()
+    times, now = (senders.current() or senders.Sender()).times, time.monotonic()
     recent = [each for each in times if now - each < MAILING_SECONDS] + [now] * new
     times[:] = recent[-MAILING_SIZE:]
     return len(recent)
@@ -47,12 +47,11 @@ def with_priority(task: Any, priority: int) -> Any:
 def tags(number: int) -> dict[str, Any]:
     """Return the metadata by which operators select the mail of the caller, or this call's *number* messages."""
     found: dict[str, Any] = {}
-    if origin := sources.current_origin():
-        found["sent_by"] = origin.job_id
-    elif sender := senders.current():
-        found["sent_in"] = sender.tag
-    if name := senders.current_name():
-        found["sent_from"] = name
+    if sender := senders.current():
+        origin = sources.current_origin()
+        found = {"sent_by": origin.job_id} if origin else {"sent_in": sender.tag}
+        if sender.name:
+            found["sent_from"] = sender.name
     if number > 1:
         found["mailing"] = secrets.token_hex(6)
     return found
