@@ -3,9 +3,9 @@
 import functools
 import io
 import smtplib
+import socket
 import ssl
 import subprocess
-import time
 
 import pytest
 import wrapt
@@ -13,15 +13,15 @@ from django.core import mail
 from django.core.mail.backends import smtp as django_smtp
 from django.test.utils import override_settings
 
-from django_pgqueue.contrib.mail import pipelining
+from django_pgqueue.contrib.mail import pipelining, socket_waits
 from django_pgqueue.testing import run_jobs
-from tests.support.smtp import HANG, Server, Session
+from tests.support.smtp import HANG, HANG_UP, Server, Session
 
 from .helpers import ADA, APP, BOB, GONE, mail_jobs, mail_settings, readers, send_mass_mail, statuses
 
 pytestmark = [pytest.mark.django_db, pytest.mark.filterwarnings("ignore:Directly creating")]
 
-TESTER = "tester@example.com"
+SENDER, TESTER = "webmaster@localhost", "tester@example.com"
 
 
 @pytest.fixture(autouse=True)
@@ -89,19 +89,171 @@ def test_no_content_is_sent_if_the_server_refuses_everyone_but_accepts_data(smtp
     assert (len(round_trips), statuses()) == (1, ["failed"])
 
 
-def test_each_command_of_a_group_adds_to_its_timeout(smtp, monkeypatch):
-    answer = Session.answer
+@pytest.mark.linux
+def test_the_replies_to_each_group_are_acknowledged_at_once(smtp, monkeypatch):
+    sendall, is_at_once = socket.socket.sendall, []
 
-    def hold_back_the_replies(session, command, address):
-        time.sleep(0.5 if command == "MAIL" else 0)
-        return answer(session, command, address)
+    def delay_acknowledgements(sock, data):
+        sendall(sock, data)
+        if data.startswith(b"MAIL"):
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 0)
 
-    monkeypatch.setattr(Session, "answer", hold_back_the_replies)
-    monkeypatch.setattr(f"{APP}.smtp.TIMEOUT_SECONDS", 0.25)
+    def read_nothing(connection, expected):
+        is_at_once.append(connection.sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK))
+        raise InterruptedError
 
-    send_and_run(*readers(100))
+    monkeypatch.setattr(socket.socket, "sendall", delay_acknowledgements)
+    monkeypatch.setattr(pipelining, "_expect", read_nothing)
+    smtp.pipelined_replies[SENDER] = HANG  # Linux may change the option when a reply arrives.
 
-    assert statuses() == ["done"]
+    send_and_run(ADA)
+
+    assert is_at_once[0] == 1
+
+
+def groups_in(round_trips):
+    return sum(each.startswith(b"MAIL") and each.endswith(b"DATA\r\n") for each in round_trips)
+
+
+class OpensItself(django_smtp.EmailBackend):
+    def send_messages(self, messages):
+        with self:
+            return super().send_messages(messages)
+
+
+class TestPipeliningIsOnlyAShortcut:
+    @pytest.fixture
+    def short_timeout(self, monkeypatch):
+        monkeypatch.setattr(f"{APP}.smtp.TIMEOUT_SECONDS", 0.5)
+
+    @pytest.mark.parametrize(
+        ("step", "reply"),
+        [
+            *((SENDER, reply) for reply in ("500 No pipelining", "554 Synchronization error", "451 Later", HANG_UP)),
+            *((BOB, reply) for reply in ("500 What?", "502 No", "503 Need MAIL", "421 Bye", "354 Go", "?", HANG_UP)),
+            *(("DATA", reply) for reply in ("503 Need RCPT", "554 No", "250 OK", HANG_UP)),
+        ],
+    )
+    def test_after_an_unusual_answer_only_the_second_counts_and_pipelining_stops(self, smtp, round_trips, step, reply):
+        smtp.pipelined_replies[step] = reply
+
+        send_and_run(ADA, BOB)
+        send_and_run(ADA, BOB)
+
+        assert (smtp.recipients, statuses()) == ([ADA, BOB] * 2, ["done"] * 2)
+        assert (groups_in(round_trips), smtp.sessions) == (1, 2)
+
+    @pytest.mark.parametrize("step", [SENDER, BOB, "DATA"])
+    def test_a_server_that_holds_its_replies_back_gets_its_mail(self, smtp, round_trips, short_timeout, caplog, step):
+        smtp.pipelined_replies[step] = HANG
+        caplog.set_level("INFO", "django_pgqueue")
+
+        send_and_run(ADA, BOB)
+        send_and_run(ADA, BOB)
+
+        assert (smtp.recipients, groups_in(round_trips)) == ([ADA, BOB] * 2, 1)
+        assert "only without pipelining" in caplog.text and "isn't answering" not in caplog.text
+
+    @pytest.mark.parametrize("last_reply", [HANG_UP, "421 Bye"])
+    def test_a_refusal_of_everyone_does_not_count_if_a_hangup_follows(self, smtp, last_reply):
+        smtp.pipelined_replies = {ADA: "554 Synchronization error", "DATA": last_reply}
+
+        send_and_run(ADA)
+
+        assert (smtp.recipients, statuses()) == ([ADA], ["done"])
+
+    @pytest.mark.parametrize("others", [[], [ADA]])
+    def test_a_refused_recipient_is_an_ordinary_answer(self, smtp, round_trips, others):
+        smtp.replies |= {} if others else {"DATA": "503 Need RCPT"}
+
+        send_and_run(*others, GONE)
+
+        assert (smtp.asked, smtp.sessions, statuses()) == ([*others, GONE], 1, ["failed"])
+
+    def test_the_first_timeout_is_no_part_of_the_second_answer(self, smtp, short_timeout):
+        smtp.pipelined_replies[SENDER], smtp.replies[SENDER] = HANG, HANG_UP
+
+        send_and_run(ADA)
+
+        assert mail_jobs().get().last_error.startswith("SMTPServerDisconnected")
+
+    def test_a_hung_server_costs_two_timeouts_however_many_recipients(self, smtp, short_timeout, monkeypatch):
+        readinto, waits = socket_waits._SteppingReader.readinto, []
+        smtp.replies[SENDER] = HANG
+
+        def record_timeout(reader, buffer):
+            seconds = reader._sock.gettimeout()
+            try:
+                return readinto(reader, buffer)
+            except TimeoutError:
+                waits.append(seconds)
+                raise
+
+        monkeypatch.setattr(socket_waits._SteppingReader, "readinto", record_timeout)
+
+        send_and_run(*readers(20))
+
+        assert (waits, statuses()) == ([0.5, 0.5], ["pending"])
+        assert "isn't answering" in mail_jobs().get().last_error
+
+    def test_it_goes_on_if_the_second_try_fails_too(self, smtp, round_trips):
+        smtp.replies[SENDER] = "451 Later"
+        send_and_run(ADA)
+        del smtp.replies[SENDER]
+
+        send_and_run(BOB)
+
+        assert (smtp.recipients, groups_in(round_trips)) == ([BOB], 2)
+
+    def test_it_resumes_after_the_pause(self, smtp, round_trips, monkeypatch):
+        monkeypatch.setattr(pipelining, "PAUSE_SECONDS", 0)
+        smtp.pipelined_replies[ADA] = "500 What?"
+
+        send_and_run(ADA)
+        send_and_run(BOB)
+
+        assert (smtp.recipients, groups_in(round_trips), smtp.sessions) == ([ADA, BOB], 2, 2)
+
+    def test_another_server_keeps_it(self, smtp, round_trips):
+        pipelining.pause("127.0.0.1", smtp.port + 1)
+
+        send_and_run(ADA)
+
+        assert groups_in(round_trips) == 1
+
+    @pytest.mark.parametrize("reply", [HANG_UP, "421 Enough", HANG])
+    def test_a_stale_connection_does_not_stop_it(self, smtp, round_trips, short_timeout, monkeypatch, reply):
+        answer, sessions = Session.answer, []
+
+        def go_stale(session, *command):
+            sessions.append(session)
+            return reply if session is sessions[0] and session.messages else answer(session, *command)
+
+        monkeypatch.setattr(Session, "answer", go_stale)
+        send_mass_mail(readers(2))
+        run_jobs(raise_errors=True)
+        round_trips.clear()
+
+        send_and_run(ADA)
+
+        assert (smtp.recipients, groups_in(round_trips)) == ([*readers(2), ADA], 1)
+
+    @pytest.mark.parametrize("reply", ["500 What?", HANG])
+    def test_a_new_connection_decides_after_a_used_one_has_failed(self, smtp, round_trips, short_timeout, reply):
+        send_and_run(ADA)
+        smtp.pipelined_replies[SENDER] = reply
+        round_trips.clear()
+
+        send_mass_mail(readers(4))
+        run_jobs(raise_errors=True)
+
+        assert (smtp.recipients, groups_in(round_trips)) == ([ADA, *readers(4)], 2)
+
+    def test_a_connection_that_the_backend_has_opened_is_not_put_at_risk(self, smtp, round_trips):
+        with override_settings(**mail_settings(smtp.port, f"{__name__}.OpensItself")):
+            send_and_run(ADA)
+
+        assert (smtp.recipients, groups_in(round_trips)) == ([ADA], 0)
 
 
 def test_a_server_that_never_answers_data_times_out(smtp, monkeypatch):

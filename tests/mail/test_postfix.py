@@ -10,7 +10,7 @@ from django.test.utils import override_settings
 from django_pgqueue.testing import run_jobs
 from tests.support.postfix import DOMAIN, PROGRAM, Postfix
 
-from .helpers import APP, mail_jobs, mail_settings, statuses
+from .helpers import APP, mail_jobs, mail_settings, refused_addresses, statuses
 
 pytestmark = [
     pytest.mark.postfix,
@@ -73,6 +73,20 @@ def test_more_recipients_than_it_takes_at_once_get_one_copy_each(postfix):
     run_jobs(raise_errors=True)
 
     assert (copies(postfix), statuses()) == (dict.fromkeys(READERS, 1), ["done"])
+
+
+@pytest.mark.parametrize("step", [0, 2], ids=["first", "spread"])
+def test_more_unknown_addresses_than_it_tolerates_keep_nobody_from_the_message(postfix, step):
+    everyone, unknown = READERS.copy(), [f"unknown{index}" for index in range(25)]
+    for index, name in enumerate(unknown):
+        everyone.insert(step * index, name)
+    send(*everyone)
+
+    run_jobs()
+
+    job = mail_jobs().get()
+    assert (copies(postfix), job.status, job.attempts) == (dict.fromkeys(READERS, 1), "failed", 1)
+    assert sorted(refused_addresses()) == sorted(f"{name}@{DOMAIN}" for name in unknown)
 
 
 def test_a_retry_leaves_out_those_who_were_accepted_or_refused(postfix):

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import NamedTuple
 
-HANG = "hang"
+HANG, HANG_UP = "hang", "hang up"
 
 
 class Received(NamedTuple):
@@ -27,9 +27,11 @@ class Server(socketserver.ThreadingTCPServer):
     *replies* has the reply for an address, a command such as "QUIT", the "greeting", or the "." that ends a message.
 
     After the reply HANG, the session is silent until the client disconnects. A message counts as received even so.
+    HANG_UP disconnects without a reply. *pipelined_replies* take precedence for commands that arrive together.
 
     The server hangs up after *max_messages* in a session, and takes *max_recipients* for each. It confirms them only
-    while *confirming* is set. It announces *pipelining* if that is true.
+    while *confirming* is set. It announces *pipelining* if that is true. After *max_refusals* of recipients without
+    a message, the reply to the next command is *last_reply*.
     """
 
     daemon_threads = True
@@ -38,11 +40,13 @@ class Server(socketserver.ThreadingTCPServer):
         super().__init__(("127.0.0.1", 0), Session)
         self.port = self.server_address[1]
         self.replies = {"grey@example.com": "450 Greylisted", "gone@example.com": "550 No such user"}
+        self.pipelined_replies: dict[str, str] = {}
+        self.last_reply = "421 Too many errors"
         self.received: list[Received] = []
         self.asked: list[str] = []  # the address of every RCPT command
         self.sessions = 0
         self.pipelining = False
-        self.max_messages = self.max_recipients = math.inf
+        self.max_messages = self.max_recipients = self.max_refusals = math.inf
         self.confirming = threading.Event()
         self.confirming.set()
 
@@ -57,16 +61,21 @@ class Session(socketserver.StreamRequestHandler):
 
     def handle(self) -> None:
         self.server.sessions += 1
-        self.sender, self.accepted, self.messages = None, [], 0
+        self.sender, self.accepted, self.messages, self.refusals, self.is_pipelined = None, [], 0, 0, False
         with suppress(ConnectionError):
             self.reply(self.server.replies.get("greeting", "220 test"))
-            for line in self.rfile:
+            while arrived := self.rfile.peek():
+                if (line := self.rfile.readline())[:4].upper() == b"MAIL":
+                    self.is_pipelined = arrived != line
                 self.reply(self.answer(line[:4].upper().decode(), line.partition(b"<")[2].partition(b">")[0].decode()))
                 if self.messages >= self.server.max_messages:
                     return
 
     def answer(self, command: str, address: str) -> str:
-        reply = self.server.replies.get(address or command, "221 Bye" if command == "QUIT" else "250 OK")
+        if self.refusals >= self.server.max_refusals:
+            return self.server.last_reply
+        replies = self.server.replies | self.server.pipelined_replies if self.is_pipelined else self.server.replies
+        reply = replies.get(address or command, "221 Bye" if command == "QUIT" else "250 OK")
         if command == "EHLO" and self.server.pipelining and reply.startswith("250"):
             return f"250-test\r\n250-PIPELINING\r\n{reply}"
         if command == "MAIL":
@@ -77,7 +86,8 @@ class Session(socketserver.StreamRequestHandler):
             self.server.asked.append(address)
             reply = reply if len(self.accepted) < self.server.max_recipients else "452 Too many recipients"
             self.accepted += [address] if reply.startswith("250") else []
-        elif command == "DATA" and command not in self.server.replies:
+            self.refusals += not reply.startswith("25")
+        elif command == "DATA" and command not in replies:
             return self.receive() if self.accepted else "554 No valid recipients"
         return reply
 
@@ -87,7 +97,7 @@ class Session(socketserver.StreamRequestHandler):
         content = b"".join(line.removeprefix(b".") for line in lines)
         if (reply := self.server.replies.get(".", "250 OK")) in ("250 OK", HANG):
             self.server.received.append(Received(self.sender, self.accepted, content))
-            self.messages += 1
+            self.messages, self.refusals = self.messages + 1, 0
             self.server.confirming.wait()
         return reply
 
@@ -99,9 +109,9 @@ class Session(socketserver.StreamRequestHandler):
     def reply(self, text: str) -> None:
         if text == HANG:
             self.rfile.read()
-        else:
+        elif text != HANG_UP:
             self.wfile.write(f"{text}\r\n".encode())
-        if text.startswith("421"):
+        if text.startswith(("421", HANG_UP)):
             raise ConnectionError
 
 

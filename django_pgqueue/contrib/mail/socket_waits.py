@@ -4,7 +4,7 @@ import socket
 import ssl
 import time
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import contextmanager, suppress
 from io import BufferedReader, RawIOBase
 from typing import Any
 
@@ -49,20 +49,23 @@ class _SteppingReader(RawIOBase):
         return is_decrypted or bool(sources.wait_until_ready([self._sock.fileno()], STEP_SECONDS))
 
 
-def awaiting_replies(connection: Any, commands: int) -> AbstractContextManager[None]:
-    """A server may hold its replies to pipelined *commands* back until it has the last, so their timeouts add up."""
-    return _waiting(connection, min(commands * connection.sock.gettimeout(), CONFIRMATION_SECONDS))
+def acknowledge_at_once(connection: Any) -> None:
+    """
+    Don't delay the acknowledgements of the next replies, where the system allows that choice.
 
-
-def awaiting_confirmation(connection: Any) -> AbstractContextManager[None]:
-    return _waiting(connection, CONFIRMATION_SECONDS)
+    A server without TCP_NODELAY sends its second reply only when the first is acknowledged, which takes Linux 40 ms if
+    we send nothing. The option doesn't last, so each group of commands needs it.
+    """
+    if (option := getattr(socket, "TCP_QUICKACK", None)) is not None:
+        with suppress(OSError):  # A backend may connect through a Unix socket.
+            connection.sock.setsockopt(socket.IPPROTO_TCP, option, 1)
 
 
 @contextmanager
-def _waiting(connection: Any, seconds: float) -> Iterator[None]:
-    """Raise the timeout of *connection* to at least *seconds* for the block."""
+def awaiting_confirmation(connection: Any) -> Iterator[None]:
+    """Raise the timeout of *connection* to at least CONFIRMATION_SECONDS for the block."""
     usual = connection.sock.gettimeout()
-    connection.sock.settimeout(max(usual, seconds))
+    connection.sock.settimeout(max(usual, CONFIRMATION_SECONDS))
     try:
         yield
     finally:
