@@ -117,7 +117,7 @@ def main(argv: Sequence[str] | None = None) -> int:
             print("pgbench is not installed; skipping its baseline.", file=sys.stderr)
         options.systems = [system for system in options.systems if _is_ready(system, servers)]
         machine = describe(databases)
-        results = measure(benchmark.cases(options), options.runs)
+        results = measure(_chosen(benchmark.cases(options), arguments.cases), options.runs)
     benchmark.add_ratios(results)
     print(f"Finished in {time.monotonic() - began:.0f} s.", file=sys.stderr)
     text = json.dumps({"benchmark": arguments.benchmark, "machine": machine, "results": results}, indent=1)
@@ -126,6 +126,13 @@ def main(argv: Sequence[str] | None = None) -> int:
     else:
         print(text)
     return 1 if any("error" in result for result in results) else 0
+
+
+def _chosen(cases: Sequence[Case], names: Sequence[str] | None) -> Sequence[Case]:
+    by_name = {f"{case.system}:{case.variant}": case for case in cases}
+    if unknown := [name for name in names or () if name not in by_name]:
+        raise SystemExit(f"Unknown cases: {', '.join(unknown)}. Choose from {', '.join(by_name)}.")
+    return [by_name[name] for name in names] if names else cases
 
 
 @contextmanager
@@ -194,6 +201,9 @@ def _add_flags(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--jobs", type=int, metavar="N", help="jobs per run (default: enough for a second or two)")
     parser.add_argument(
         "--variants", type=lambda text: text.split(","), default=(), metavar="NAME,...", help="run only these variants"
+    )
+    parser.add_argument(
+        "--cases", type=lambda text: text.split(","), metavar="SYSTEM:VARIANT,...", help="run only these cases"
     )
     parser.add_argument("--quick", action="store_true", help="use smaller sizes")
     parser.add_argument("--minutes", type=float, default=0, metavar="N", help="horizon only: soak test duration")

@@ -24,7 +24,7 @@ from typing import Any, NamedTuple
 from .bench import BenchmarkError, Case, Measurements, Options, Stage
 from .delay import delayed
 from .drain import QUICK
-from .orm import LOOP, QUICK_JOBS_PER_SLOT
+from .orm import CONNECTIONS, LOOP, QUICK_JOBS_PER_SLOT
 from .processes import running
 from .systems import System, Variant, bridge_of
 
@@ -38,6 +38,7 @@ class Workload(NamedTuple):
     jobs: int
     seconds: float  # About how long a job takes at full speed.
     is_celery: bool = False
+    connections: str = "default"  # A key of `orm.CONNECTIONS`.
 
 
 # A burst writes its last buffer of jobs in a varying number of transactions, so no-ops need many buffers.
@@ -45,8 +46,10 @@ WORKLOADS = {
     "sync": Workload("plain", 1, 60_000, 0.00001),
     "async": Workload("async", 100, 60_000, 0.001),
     "orm": Workload("orm", 1, 1_500, 0.001),
+    "orm-persistent": Workload("orm", 1, 1_500, 0.001, connections="persistent"),
     "in-order": Workload("in-order", 1, 1_000, 0.001),
     "bridge": Workload("orm", 1, 1_000, 0.002, is_celery=True),
+    "bridge-persistent": Workload("orm", 1, 1_000, 0.002, is_celery=True, connections="persistent"),
 }
 LAYOUTS = {"1": (1, 1), "processes": (4, 1), "threads": (1, 4)}  # Processes, and slots in each.
 
@@ -90,7 +93,7 @@ def _count_loop(system: System, workload: Workload, jobs: int) -> int:
 
 
 def _count_worker(system: System, workload: Workload, jobs: int) -> int:
-    options = {"conn_max_age": 0, "logging": "default", "job_seconds": workload.seconds}
+    options = {**CONNECTIONS[workload.connections], "logging": "default", "job_seconds": workload.seconds}
     stage = Stage(system, Variant(1, options, workload.shape))
     counter = Counter(stage)
     if workload.is_celery:

@@ -3,6 +3,7 @@
 import json
 import os
 
+from django.db.backends.signals import connection_created
 from psycopg.conninfo import conninfo_to_dict
 
 SYSTEM = os.environ["BENCH_SYSTEM"]
@@ -63,6 +64,15 @@ elif SYSTEM == "django-q2":
         "log_level": "WARNING",
         "max_attempts": 1,
     }
+
+
+def set_up_session(connection, **kwargs):
+    with connection.cursor() as cursor:
+        cursor.execute("SET statement_timeout = '30s'")
+
+
+if OPTIONS.get("receiver"):
+    connection_created.connect(set_up_session)
 
 if OPTIONS.get("admin"):
     ALLOWED_HOSTS = ["testserver"]
