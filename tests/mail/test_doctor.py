@@ -32,6 +32,13 @@ class PerTenant(EmailBackend):
         super().__init__(port=connection.tenant.smtp_port, **options)
 
 
+class WithoutHost(EmailBackend):
+    """Outside a tenant, it gives Django's backend options that it refuses."""
+
+    def __init__(self, **options):
+        super().__init__(**options | {"host": None, "use_tls": True, "use_ssl": True})
+
+
 class TestBackends:
     def test_working_ones_pass_and_are_not_contacted(self, smtp):
         assert [each for each in examine("default") if "mail" in each.kind or each.kind == "failed_check"] == []
@@ -45,8 +52,9 @@ class TestBackends:
         assert "because its backend raises" in output and "use_ssl" in output.lower()
         assert [each for each in messages if each.id.startswith("django_pgqueue_mail")] == []
 
-    def test_one_that_needs_a_tenant_is_only_mentioned(self, smtp):
-        with override_settings(**mail_settings(smtp.port, f"{__name__}.PerTenant")):
+    @pytest.mark.parametrize("backend", ["PerTenant", "WithoutHost"])
+    def test_one_that_needs_a_tenant_is_only_mentioned(self, smtp, backend):
+        with override_settings(**mail_settings(smtp.port, f"{__name__}.{backend}")):
             severities = {each.kind: each.severity for each in examine("default") if "_mail." in each.kind}
 
         assert severities == {"django_pgqueue_mail.I001": "info"}

@@ -13,12 +13,12 @@ from typing import Any, NamedTuple
 from django.apps import apps
 from django.core import mail
 from django.core.checks import CheckMessage, Error, Info, Tags, Warning, register
-from django.core.exceptions import ImproperlyConfigured
 from django.db import connections
 from django.db.models import Max, Q
 from django.db.models.fields.json import KeyTextTransform
 from django.db.models.functions import Now
 from django.tasks.exceptions import InvalidTask
+from django.utils.module_loading import import_string
 
 from django_pgqueue import PgQueueBackend
 from django_pgqueue.models import Job, JobAttempt
@@ -27,6 +27,7 @@ from . import checks, conf, mailer, mailings
 from .checks import PREFIX
 from .tasks import send_email
 
+KNOWN_PACKAGES = ("django", "anymail", "django_pgqueue")
 RECENT = timedelta(hours=1)  # Older timeouts are not reported.
 SEARCHED_ATTEMPTS = 20_000  # the latest of all tasks, because no index has their times
 # A server is silent after this long without an answer, or after the time of that many timeouts if that is shorter.
@@ -46,12 +47,17 @@ def check_backends_can_be_built(**kwargs: Any) -> list[CheckMessage]:
             build(name)
         except Exception as error:
             text = f"Mail can't be sent here with {name!r}, because its backend raises {type(error).__name__}: {error}"
-            if isinstance(error, ImproperlyConfigured | InvalidTask | ValueError):
+            if isinstance(error, InvalidTask) or _depends_only_on_settings(name):
                 found.append(Error(text, hint="Correct that backend's settings.", id=f"{PREFIX}.E004"))
             else:
                 hint = "That is expected if the backend needs a job's tenant. Otherwise, correct it."
                 found.append(Info(text, hint=hint, id=f"{PREFIX}.I001"))
     return found
+
+
+def _depends_only_on_settings(name: str) -> bool:
+    """Another backend may take its server from a tenant, and then raise any error here, even one of Django's."""
+    return import_string(checks.path_of(name)).__module__.partition(".")[0] in KNOWN_PACKAGES
 
 
 def _build_queued(name: str) -> None:
