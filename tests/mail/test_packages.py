@@ -34,6 +34,21 @@ def test_text_attachments_and_fail_silently_work_as_without_the_queue(seen):
     assert "Café in Zürich" in b64decode(requests[0]["message"]["attachments"][0]["content"]).decode()
 
 
+def test_fail_silently_drops_no_message_that_a_receiver_repairs(seen):
+    direct, queued = seen["repaired"]
+
+    assert (queued, len(queued[1])) == (direct, 3)
+
+
+def test_a_message_that_the_receivers_leave_invalid_is_cancelled(seen):
+    (_, direct), (_, queued) = seen["unrepaired"]
+
+    assert (queued, len(queued)) == (direct, 2)
+    assert seen["skipped"] == [
+        ["cancelled", "Cancel: The message was skipped, because Anymail refuses it (AnymailInvalidAddress)."]
+    ]
+
+
 def test_a_tenants_message_reaches_a_provider_as_anymail_would_have_sent_it(seen):
     queued, requeued, direct = seen["requests"]
     assert queued == direct and queued["message"]["merge_vars"] and queued["message"]["images"]

@@ -58,16 +58,31 @@ def check_sendable(message: EmailMessage, backend: Any) -> None:
 
 def is_skipped_silently(message: EmailMessage, backend: Any) -> bool:
     """With ``fail_silently``, Anymail skips a message that it can't send, whereas Django's SMTP backend raises."""
+    if (error := anymail_error(message, backend)) is not None:
+        logger.warning("An email was not queued, because Anymail refuses it (%s).", type(error).__name__)
+    return error is not None
+
+
+def may_repair_messages(backend: Any) -> bool:
+    """Return whether *backend* is Anymail's and has receivers of ``pre_send``, which run only in the job."""
     if not mailer.is_anymail(backend):
         return False
+    from anymail.signals import pre_send
+
+    return bool(pre_send.has_listeners(type(backend)))
+
+
+def anymail_error(message: EmailMessage, backend: Any) -> Exception | None:
+    """Return the error with which *backend*, if it is Anymail's, refuses *message* as it is now."""
+    if not mailer.is_anymail(backend):
+        return None
     from anymail.exceptions import AnymailError
 
     try:
         check_sendable(message, backend)
     except AnymailError as error:
-        logger.warning("An email was not queued, because Anymail refuses it (%s).", type(error).__name__)
-        return True
-    return False
+        return error
+    return None
 
 
 def _check_smtp_address(address: Any, backend: Any) -> None:
