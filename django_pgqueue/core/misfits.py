@@ -4,6 +4,8 @@ Find the arguments that a task's annotations exclude, such as the string ``"fals
 Only plain annotations count: a type in EXPECTED, which may be optional or in a list or dictionary. A union of several
 types, or a decorator that may change the value, allows anything. `annotations.convert` reports an invalid date or the
 like.
+
+Where no annotation applies, a boolean that an edit replaces counts as one: text such as ``"false"`` would be true.
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -36,21 +38,48 @@ EXPECTED = {
 ACCEPTED: dict[type, Any] = {int: int, float: int | float, list: list | tuple, dict: Mapping}
 
 
-def misfit(function: Callable[..., Any] | None, name: str, value: Any) -> str:
+def misfit(function: Callable[..., Any] | None, name: str, value: Any, old: Any = None) -> str:
     """
     Return a sentence that says what the parameter *name* takes instead of *value*, or "" if that may fit.
 
-    It has no full stop, and doesn't quote the value, which may be secret.
+    *old* is the value that it replaces. The sentence has no full stop, and doesn't quote either value, which
+    may be secret.
     """
     if function is None or (value is None and defaults_to_none(function, name)):
         return ""
-    if (unmet := _unmet_type(value, annotation_of(function, name))) is None:
-        return ""
+    hint = annotation_of(function, name)
+    if (unmet := _unmet_type(value, hint)) is None:
+        return _describe_boolean(name, old) if _replaces_boolean(value, old, hint) else ""
     kind, is_item = unmet
     values = {"name": repr(name), "expected": EXPECTED[kind]}
     if is_item:
         return gettext("An item of %(name)s is annotated to take %(expected)s") % values
     return gettext("%(name)s is annotated to take %(expected)s") % values
+
+
+def _describe_boolean(name: str, old: Any) -> str:
+    values = {"name": repr(name), "expected": EXPECTED[bool]}
+    if isinstance(old, bool):
+        return gettext("%(name)s is a boolean, so it takes %(expected)s") % values
+    return gettext("An item of %(name)s is a boolean, so it takes %(expected)s") % values
+
+
+def _replaces_boolean(value: Any, old: Any, hint: Any) -> bool:
+    """Return whether *value* has something else where *old* has a boolean about which *hint* says nothing."""
+    required = [each for each in union_members(hint) if each is not NoneType]
+    if len(required) != 1 or value is None:
+        return False
+    if isinstance(old, bool):
+        return required[0] is Any and not _fits(value, bool)
+    pairs: Iterable[tuple[Any, Any]] = ()
+    if isinstance(old, dict) and isinstance(value, Mapping):
+        pairs = ((item, old.get(key)) for key, item in value.items())
+    elif isinstance(old, list) and old and isinstance(value, list | tuple):
+        # As in `edits`, an added item is compared with the last one. One that has only moved keeps its own type.
+        items = ((item, old[min(index, len(old) - 1)]) for index, item in enumerate(value))
+        pairs = ((item, old_item) for item, old_item in items if not isinstance(old_item, bool) or item not in old)
+    item_hint = (get_args(required[0]) or [Any])[-1]
+    return any(_replaces_boolean(item, old_item, item_hint) for item, old_item in pairs)
 
 
 def _unmet_type(value: Any, hint: Any, is_item: bool = False) -> tuple[type, bool] | None:

@@ -11,7 +11,7 @@ from django.core.management import CommandError
 from django_pgqueue.core.misfits import misfit
 from django_pgqueue.models import Job, Schedule
 from tests.support.admin_pages import LIST, OVERVIEW, messages_of
-from tests.support.app.edit_tasks import pay
+from tests.support.app.edit_tasks import invoice, pay
 from tests.support.forms import submit_form
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("in_english")]
@@ -141,6 +141,71 @@ def test_a_masked_number_in_a_schedule_gets_no_warning(admin):
     page = submit_form(admin.get(f"{OVERVIEW}schedule/{schedule.pk}/change/"), kwargs=kwargs)
 
     assert [level for level, _ in messages_of(page)] == ["success"]
+
+
+@pytest.fixture(params=["form", "--set"])
+def retype(request, admin, pgqueue):
+    """Replace an argument of a job whose task has few annotations. Return the error, and the stored value."""
+
+    def retype(name, old, typed):
+        job_id, error = invoice.enqueue(**{name: old}).job_id, ""
+        if request.param == "form":
+            page = submit_form(admin.get(f"{LIST}{job_id}/edit/"), **{f"argument-{name}": typed})
+            error = "" if page.redirect_chain else " ".join(chain(*page.context["form"].errors.values()))
+        else:
+            try:
+                pgqueue("edit-waiting", job_id, "--set", f"{name}={typed}")
+            except CommandError as refusal:
+                error = str(refusal)
+        return error, Job.objects.get().kwargs[name]
+
+    return retype
+
+
+@pytest.mark.parametrize(
+    ("name", "old", "typed", "subject"),
+    [
+        ("paid", True, '"false"', "'paid'"),
+        ("paid", False, '"no"', "'paid'"),
+        ("paid", False, "[false]", "'paid'"),
+        ("paid", [True], '[true, "false"]', "An item of 'paid'"),
+        ("options", {"lines": [{"paid": True}]}, '{"lines": [{"paid": "false"}]}', "An item of 'options'"),
+    ],
+)
+def test_a_stored_boolean_stays_one_without_an_annotation(retype, name, old, typed, subject):
+    error, stored = retype(name, old, typed)
+
+    assert error.startswith(f"{subject} is a boolean, so it takes true or false") and stored == old
+
+
+@pytest.mark.parametrize(
+    ("name", "old", "typed"),
+    [
+        ("paid", True, "false"),
+        ("paid", True, "null"),
+        ("paid", 1, '"false"'),
+        ("paid", [True, "a"], '["a"]'),
+        ("note", True, '"false"'),
+        ("labels", {"paid": True}, '{"paid": "false"}'),
+        ("options", {"paid": True}, '{"paid": false, "note": "false"}'),
+    ],
+)
+def test_a_stored_boolean_excludes_nothing_else(retype, name, old, typed):
+    assert retype(name, old, typed) == ("", json.loads(typed))
+
+
+@pytest.mark.parametrize("model", [Job, Schedule])
+def test_raw_json_replaces_a_boolean_with_a_warning(admin, model):
+    if model is Job:
+        url = f"{LIST}{invoice.enqueue(True).job_id}/edit/?raw=1"
+    else:
+        (schedule := Schedule.for_task(invoice, "invoice", "@daily", args=[True])).save()
+        url = f"{OVERVIEW}schedule/{schedule.pk}/change/"
+
+    page = submit_form(admin.get(url), args='["false"]')
+
+    [warning] = [unescape(text) for level, text in messages_of(page) if level == "warning"]
+    assert "'paid' is a boolean" in warning and model.objects.get().args == ["false"]
 
 
 def test_the_message_tells_an_item_from_the_whole_argument(in_english):
