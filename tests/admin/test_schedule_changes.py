@@ -1,5 +1,6 @@
 """What happens to a schedule's options when it gets another task, and to its jobs when it is stopped."""
 
+import pickle
 import re
 from datetime import date, datetime, timedelta
 from html import unescape
@@ -11,10 +12,17 @@ from django.contrib.messages import get_messages
 
 from django_pgqueue.admin import ScheduleAdmin
 from django_pgqueue.models import Job, Schedule, ScheduleProgress
-from django_pgqueue.testing import run_jobs
+from django_pgqueue.testing import assert_enqueued, run_jobs
 from tests.support.admin_pages import OVERVIEW, messages_of, text_of
 from tests.support.app.admin_tasks import log_in
-from tests.support.app.edit_tasks import report, report_again, report_texts
+from tests.support.app.edit_tasks import (
+    apologize,
+    report,
+    report_again,
+    report_or_apologize,
+    report_quickly,
+    report_texts,
+)
 from tests.support.forms import submit_form
 from tests.support.jobs import NOON, make_job
 from tests.support.schedules import make_schedule
@@ -62,6 +70,44 @@ def test_the_timeout_expiry_metadata_and_types_stay(admin, old_path):
     assert (result.args, result.args[0].tzinfo, result.kwargs) == ([IN_BERLIN], IN_BERLIN.tzinfo, {"filters": FILTERS})
 
 
+@pytest.mark.parametrize("edits_first", [False, True])
+def test_options_from_using_stay_although_the_old_decorator_has_the_same(admin, edits_first):
+    schedule = stored_schedule(report_quickly.using(timeout=90).using(expires="10m").using(priority=1))
+    if edits_first:
+        assert submit_form(page_of(admin, schedule), kwargs='{"filters": {}}').redirect_chain
+    assert "loses the maximum of 5 attempts," in help_for_task(page_of(admin, schedule))
+
+    job, _ = run_with_task(admin, schedule, report_again)
+
+    assert job.timeout == 90
+    assert job.expires_at - job.created_at == pytest.approx(timedelta(seconds=600), abs=timedelta(seconds=30))
+
+
+@pytest.mark.parametrize(
+    ("task", "lost"),
+    [
+        (report_quickly.using(priority=1), "the timeout of 90 s, the expiry after 10 min and"),
+        (report_or_apologize, f"the dead letter handler {apologize.module_path} and"),
+    ],
+)
+def test_the_old_decorators_options_are_named_and_then_lost(admin, task, lost):
+    schedule = stored_schedule(task)
+    assert f"the schedule loses {lost}" in help_for_task(page_of(admin, schedule))
+
+    job, _ = run_with_task(admin, schedule, report_again)
+
+    assert (job.timeout, job.expires_at, job.on_dead_letter) == (None, None, None)
+
+
+def test_a_task_with_its_own_timeout_given_again_is_equal_and_is_matched():
+    task = report_quickly.using(timeout=90)
+
+    task.enqueue(IN_BERLIN, FILTERS)
+
+    assert task == report_quickly and pickle.dumps(task) == pickle.dumps(report_quickly)
+    assert assert_enqueued(task, IN_BERLIN, FILTERS)
+
+
 def test_the_new_tasks_annotations_keys_and_attempts_apply(admin):
     job, result = run_with_task(admin, stored_schedule(report.using(order_key="mine", max_attempts=9)), report_texts)
 
@@ -98,17 +144,25 @@ def test_the_keys_that_the_form_names_have_no_secrets(admin):
 
 
 @pytest.mark.parametrize(
-    ("options", "lost"),
-    [({}, None), ({"order_key": "mine"}, "“order:mine”"), ({"max_attempts": 1}, "the maximum of 1 attempt,")],
+    ("task", "lost"),
+    [
+        (report, None),
+        (report.using(order_key="mine"), "“order:mine”"),
+        (report.using(max_attempts=1), "the maximum of 1 attempt,"),
+        (report_quickly.using(timeout=90, expires=600), None),
+        (report_quickly.using(expires=600), "the timeout of"),
+        (report_quickly.using(timeout=90), "the expiry after"),
+        (report_or_apologize, "the dead letter handler"),
+    ],
 )
-def test_an_editable_list_refuses_a_task_with_which_something_would_be_lost(admin, monkeypatch, options, lost):
+def test_an_editable_list_refuses_a_task_with_which_something_would_be_lost(admin, monkeypatch, task, lost):
     monkeypatch.setattr(ScheduleAdmin, "list_display", ("name", "task_path"))
     monkeypatch.setattr(ScheduleAdmin, "list_editable", ("task_path",))
-    stored_schedule(report.using(**options))
+    stored_schedule(task)
 
     page = submit_form(admin.get(LIST), _save="", **{"form-0-task_path": report_again.module_path})
 
-    assert Schedule.objects.get().task_path == (report if lost else report_again).module_path
+    assert Schedule.objects.get().task_path == (task if lost else report_again).module_path
     assert lost is None or lost in text_of(page)
 
 
@@ -146,6 +200,16 @@ class TestStoppingASchedule:
 
         assert warned_jobs(page) == [last, requeued, overlapping]
         assert "3 unfinished jobs are not affected" in text_of(page)
+
+    def test_overlapping_manual_runs_and_those_of_a_former_task_are_named(self, admin, stop):
+        schedule = stored_schedule(report, overlap=True)
+        ids = [job_of(schedule, f" {NOON}"), schedule.run_now().id, schedule.run_now().id]
+        assert submit_form(page_of(admin, schedule), task_path=report_again.module_path).redirect_chain
+        ids.append(Schedule.objects.get().run_now().id)
+        report.enqueue(IN_BERLIN, FILTERS)
+
+        assert warned_jobs(stop(admin, schedule.pk)) == ids
+        assert len(run_jobs()) == 5
 
     def test_a_finished_job_is_not_mentioned(self, admin, stop):
         schedule = make_schedule()
