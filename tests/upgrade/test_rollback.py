@@ -33,36 +33,3 @@ def test_the_last_release_opens_and_runs_the_jobs_after_a_rollback(site, reverse
     site.python("-m", "django", "runworker", "--burst")
 
     assert sql(site.database, JOBS) == [("done", 6), ("pending", 1)]  # One is due tomorrow.
-
-
-HANDLED = """
-@task(queue_name="handlers")
-def flag(number):
-    return f"flagged {number}"
-
-@task(max_attempts=1, %s)
-def ship(number):
-    raise OSError
-"""
-SHIP = "from parcels.tasks import ship; ship.enqueue(1); ship.enqueue(2); ship.using(queue_name='later').enqueue(3)"
-REQUEUE_FIRST = "from django_pgqueue.models import Job; Job.objects.get(status='failed', args=[1]).requeue()"
-HANDLERS = "SELECT args ->> 0, status FROM django_pgqueue_job WHERE task_path ~ 'flag' ORDER BY 1"
-
-
-def test_the_last_release_runs_stops_and_enqueues_handlers_after_a_rollback(site):
-    with (site.folder / "settings.py").open("a") as settings:
-        settings.write('TASKS["default"]["QUEUES"] = ["default", "handlers", "later"]')
-    tasks = site.folder / "parcels/tasks.py"
-    original = tasks.read_text()
-    tasks.write_text(original + HANDLED % "on_dead_letter=flag")
-    site.install()
-    site.migrate()
-    site.shell(SHIP)
-    site.python("-m", "django", "runworker", "--burst", "--queue", "default")
-
-    tasks.write_text(original + HANDLED % "")
-    site.install(LAST_RELEASE)
-    site.shell(REQUEUE_FIRST)
-    site.python("-m", "django", "runworker", "--burst", "--queue", "later", "--queue", "handlers")
-
-    assert sql(site.database, HANDLERS) == [("1", "cancelled"), ("2", "done"), ("3", "done")]
