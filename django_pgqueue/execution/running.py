@@ -139,7 +139,7 @@ class RunningAttempt:
 
     def _context(self) -> Context:
         result = self.result
-        return Context(task_result=result, is_cancelled=self.executor.is_lost, metadata=result.metadata, _attempt=self)
+        return Context(task_result=result, _is_cancelled=self.executor.is_lost, metadata=result.metadata, _attempt=self)
 
     async def _await_in_middleware(self, paths: tuple[str, ...], context: Any) -> Any:
         args = [context, *self.args] if self.task.takes_context else self.args

@@ -23,7 +23,7 @@ from django.tasks.exceptions import InvalidTask
 
 from django_pgqueue.core.loggers import keeping_loggers_enabled
 from django_pgqueue.core.outcomes import ErrorRecord
-from django_pgqueue.exceptions import PgQueueError
+from django_pgqueue.exceptions import UnknownTask as UnknownTask
 
 from .discovery import (
     import_errors,
@@ -65,12 +65,6 @@ NATIVE_PREFIX = "native:"  # In a filter, this excludes the tasks of the same na
 _found: dict[str, Task] = {}
 # The ``__spec__`` that its module had when a function became a task. Reloading a module replaces that.
 _defining_specs: WeakKeyDictionary[object, object] = WeakKeyDictionary()
-
-
-class UnknownTask(PgQueueError):
-    """
-    A stored path doesn't lead to a task that this process may run: it was deleted, renamed, or isn't deployed yet.
-    """
 
 
 def find(task_path: str) -> Task:
