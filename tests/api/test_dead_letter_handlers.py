@@ -10,7 +10,7 @@ from django.tasks import task as django_task
 from django.views.decorators.debug import sensitive_variables
 
 from django_pgqueue import DeadLetter, once, task
-from django_pgqueue.core.outcomes import Cancelled, Released
+from django_pgqueue.core.outcomes import Cancelled, Released, Succeeded
 from django_pgqueue.execution import attempt
 from django_pgqueue.models import DeferredCall, Effect, Job, Schedule
 from django_pgqueue.tasks import InvalidTaskOption
@@ -19,7 +19,16 @@ from tests.support.admin_pages import facts_of, page_of, shown_ids, text_of
 from tests.support.app import handler_tasks, tasks
 from tests.support.app.handler_tasks import REPAIRED, deliver, handle, refund_atomically, work
 from tests.support.app.models import Mark
-from tests.support.helpers import claim_one, expire_lease, run_sql, second_connection, sql
+from tests.support.helpers import (
+    InThread,
+    claim_one,
+    expire_lease,
+    pid_of,
+    run_sql,
+    second_connection,
+    sql,
+    wait_for_waiter,
+)
 from tests.support.jobs import enqueue, make_job
 from tests.support.monitoring import findings, problems
 
@@ -305,6 +314,20 @@ class TestRequeue:
 
         assert (handled(), handlers().get().status) == ([], "cancelled")
 
+    @pytest.mark.django_db(transaction=True)
+    @pytest.mark.parametrize("is_committed", [False, True])
+    def test_a_prefetched_handler_waits_for_the_outcome_of_an_open_requeue(self, is_committed):
+        job, prefetched = dead_letter(), claim_one()
+
+        with transaction.atomic():
+            job.requeue()
+            starting = InThread(lambda: attempt.run(prefetched, None))
+            wait_for_waiter(pid_of(connection))
+            transaction.set_rollback(not is_committed)
+
+        assert type(starting.result().outcome) is (Cancelled if is_committed else Succeeded)
+        assert len(handled()) == (0 if is_committed else 1)
+
     def test_a_handler_that_has_started_is_retried(self):
         job = dead_letter("stubborn")
         run_jobs()
@@ -460,6 +483,16 @@ class TestAtomicHandler:
         job.requeue()
 
         assert self.finish(job) == ([], "cancelled")
+
+    def test_the_effect_of_another_handler_is_not_its_own(self):
+        job = self.fail_both("refused")
+        other = self.fail_both("happened")
+
+        Job.objects.filter(status="failed").requeue()
+        Mark.objects.create(note=REPAIRED)
+        advance_time("1h")
+
+        assert [Job.objects.get(pk=each.handler_job_id).status for each in (job, other)] == ["cancelled", "done"]
 
     def test_without_a_requeue_it_is_retried(self):
         job = self.fail_both("error")
