@@ -13,6 +13,7 @@ from django.utils import timezone
 from django_pgqueue.models import Job, JobAttempt
 from django_pgqueue.monitoring.doctor import examine
 from django_pgqueue.testing import run_jobs
+from tests.support.admin_pages import OVERVIEW, text_of
 from tests.support.app import mail_tasks
 from tests.support.helpers import run_sql
 from tests.support.smtp import HANG
@@ -115,6 +116,28 @@ class TestSilentServer:
 
         sent(0)
         assert findings("W001") == []
+
+    def test_the_overview_reports_it_like_doctor_unless_it_is_silenced(self, viewer, settings):
+        timed_out(0, after=600)
+
+        page = text_of(viewer.get(OVERVIEW))
+        kinds = [each.kind for each in examine("default")]
+
+        assert "have timed out for at least 600 seconds" in page
+        assert kinds.count("django_pgqueue_mail.W001") == 1
+        settings.SILENCED_SYSTEM_CHECKS = ["django_pgqueue_mail.W001"]
+        assert "have timed out" not in text_of(viewer.get(OVERVIEW))
+
+    def test_only_the_newest_sent_messages_are_read(self, monkeypatch):
+        monkeypatch.setattr(f"{APP}.doctor.SEARCHED_DONE_JOBS", 2)
+        timed_out(10, after=600)
+        sent(0)
+        sent(900)
+        assert findings("W001") == []
+
+        sent(900)
+
+        assert len(findings("W001")) == 1
 
     def test_it_finds_the_attempts_that_a_worker_records(self, smtp, monkeypatch):
         monkeypatch.setattr(f"{APP}.smtp.TIMEOUT_SECONDS", 0.05)

@@ -1,8 +1,8 @@
 """
 For ``pgqueue doctor``: find backends that can't be built, and servers that don't answer. Nothing here contacts one.
 
-These checks need production's credentials and database. The tag ``database`` keeps them out of ``check --deploy``,
-which a build may run without either.
+The admin's overview shows a silent server too. These checks need production's credentials and database.
+The tag ``database`` keeps them out of ``check --deploy``, which a build may run without either.
 """
 
 from collections import defaultdict
@@ -13,23 +13,24 @@ from typing import Any, NamedTuple
 from django.apps import apps
 from django.core import mail
 from django.core.checks import CheckMessage, Error, Info, Tags, Warning, register
-from django.db import connections
 from django.db.models import Max, Q
 from django.db.models.fields.json import KeyTextTransform
 from django.db.models.functions import Now
 from django.tasks.exceptions import InvalidTask
 from django.utils.module_loading import import_string
+from django.utils.translation import gettext
 
 from django_pgqueue import PgQueueBackend
 from django_pgqueue.models import Job, JobAttempt
 
-from . import checks, conf, mailer, mailings
+from . import checks, conf, mailer, mailings, privileges
 from .checks import PREFIX
 from .tasks import send_email
 
 KNOWN_PACKAGES = ("django", "anymail", "django_pgqueue")
 RECENT = timedelta(hours=1)  # Older timeouts are not reported.
 SEARCHED_ATTEMPTS = 20_000  # the latest of all tasks, because no index has their times
+SEARCHED_DONE_JOBS = 20_000  # the newest messages, for the same reason
 # A server is silent after this long without an answer, or after the time of that many timeouts if that is shorter.
 SILENCE, SILENT_TIMEOUTS = timedelta(minutes=5), 10
 
@@ -75,7 +76,7 @@ class Timeout(NamedTuple):
     ended_at: datetime
 
 
-@register("pgqueue_doctor", Tags.database, deploy=True)
+@register("pgqueue_doctor", "pgqueue_problems", Tags.database, deploy=True)
 def check_servers_answer(databases: Sequence[str] | None = None, **kwargs: Any) -> list[CheckMessage]:
     """
     A silent server gets a different message each time (see `timeouts`), so no job fails often enough to be reported.
@@ -84,29 +85,22 @@ def check_servers_answer(databases: Sequence[str] | None = None, **kwargs: Any) 
     """
     if not apps.is_installed(__package__) or not isinstance(backend := send_email.get_backend(), PgQueueBackend):
         return []
-    if backend.database not in (databases or ()) or not _can_read_attempts(backend.database):
+    database = backend.database
+    if database not in (databases or ()) or not privileges.can_read(database, JobAttempt._meta.db_table):
         return []
+    text = gettext(
+        "The mail server of %(name)s isn't answering. Its messages have timed out for at least %(seconds)s seconds, "
+        "and none has been sent since."
+    )
+    hint = gettext("Check its address, your firewall and the provider's status. Waiting mail is sent when it answers.")
     return [
         Warning(
-            f"The mail server of {alias or conf.deliver_with()!r} isn't answering. Its messages have timed out for "
-            f"at least {silence.total_seconds():,.0f} seconds, and none has been sent since.",
-            hint="Check its address, your firewall and the provider's status. Waiting mail is sent when it answers.",
+            text % {"name": repr(alias or conf.deliver_with()), "seconds": f"{silence.total_seconds():.0f}"},
+            hint=hint,
             id=f"{PREFIX}.W001",
         )
-        for alias, silence in _silent_servers(backend.database)
+        for alias, silence in _silent_servers(database)
     ]
-
-
-CAN_READ_SQL = "SELECT has_table_privilege(to_regclass('django_pgqueue_jobattempt'), 'SELECT')"
-
-
-def _can_read_attempts(database: str) -> bool:
-    """``check --deploy --database`` may run before the first ``migrate``, or with a role that only enqueues."""
-    if connections[database].vendor != "postgresql":
-        return False
-    with connections[database].cursor() as cursor:
-        cursor.execute(CAN_READ_SQL)
-        return cursor.fetchone() == (True,)
 
 
 def _silent_servers(database: str) -> Iterator[tuple[str | None, timedelta]]:
@@ -141,8 +135,10 @@ def _recent_timeouts(database: str) -> dict[str | None, list[Timeout]]:
 
 
 def _last_sent_times(database: str, since: datetime) -> dict[str | None, datetime]:
-    done = Job.objects.using(database).filter(task_path=send_email.module_path, status="done", finished_at__gt=since)
-    return dict(done.order_by().values_list(_deliver_with("metadata")).annotate(Max("finished_at")))
+    done = Job.objects.using(database).filter(task_path=send_email.module_path, status="done")
+    oldest_id = done.order_by("-pk").values_list("pk", flat=True)[SEARCHED_DONE_JOBS - 1 :].first() or 0
+    recent = done.filter(pk__gte=oldest_id, finished_at__gt=since)
+    return dict(recent.order_by().values_list(_deliver_with("metadata")).annotate(Max("finished_at")))
 
 
 def _deliver_with(metadata: str) -> KeyTextTransform:
