@@ -21,6 +21,6 @@ def report(token, url, session=None):
 def sync(context, token, url, session=None):
     """Only the saved metadata tells that *session* is a secret."""
     if session:
-        context.metadata |= {"auth": session, "refresh_token": "never-quoted", "email": "ann@example.com"}
+        context.metadata.update(auth=session, refresh_token="never-quoted", email="ann@example.com")
         context.save_metadata()
     _open(url)
