@@ -44,6 +44,7 @@ def test_a_viewer_sees_whom_a_successful_job_has_not_reached(replies, visit, vie
 
     page.goto(page_of(done))
     assert f"550 No such user (for {GONE})" in page.locator(".pgqueue-metadata").inner_text()
+    assert "Sent to 2 of 3 recipients." in page.locator(".pgqueue-summary").inner_text()
     check_page(page)
     page.locator(".pgqueue-metadata").get_by_role("link").click()
 
