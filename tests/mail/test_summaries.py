@@ -5,6 +5,7 @@ from html import unescape
 
 import pytest
 from django.core import mail
+from django.utils.html import strip_tags
 
 from django_pgqueue.contrib.mail import mailer
 from django_pgqueue.models import Job
@@ -24,7 +25,7 @@ SENT = "The message was sent."
 def sentences(viewer):
     def sentences(job):
         summary = re.search(r'class="pgqueue-summary">(.*?)</span></p>', viewer.get(page_of(job)).text, re.DOTALL)[1]
-        return re.findall(r"The message .*|Sent to .*?\.|This job .*", unescape(summary))
+        return re.findall(r"The message .*|Sent to .*?\.|This job .*", unescape(strip_tags(summary)))
 
     return sentences
 
