@@ -51,6 +51,7 @@ WORKLOADS = {
     "bridge": Workload("orm", 1, 1_000, 0.002, is_celery=True),
     "bridge-persistent": Workload("orm", 1, 1_000, 0.002, is_celery=True, connections="persistent"),
 }
+NATURAL = ("orm", "orm-persistent", "bridge", "bridge-persistent")  # These workloads also run without Valgrind.
 LAYOUTS = {"1": (1, 1), "processes": (4, 1), "threads": (1, 4)}  # Processes, and slots in each.
 
 
@@ -65,11 +66,11 @@ def cases(options: Options) -> list[Case]:
             found.setdefault((LOOP, workload.shape), partial(_per_job, loop, jobs))
             for system in options.ours:
                 found[system.name, name] = partial(_per_job, partial(_count_worker, system, workload), jobs)
-    for system, kind, (name, (processes, slots)) in product(options.ours, ("orm", "bridge"), LAYOUTS.items()):
+    for system, kind, (name, (processes, slots)) in product(options.ours, NATURAL, LAYOUTS.items()):
         if options.wants(variant := f"natural-{kind}-{name}"):
-            runner = system if kind == "orm" else bridge_of(system)
+            runner = bridge_of(system) if WORKLOADS[kind].is_celery else system
             jobs = options.jobs or QUICK_JOBS_PER_SLOT * processes * slots
-            found[system.name, variant] = partial(_count_naturally, runner, processes, slots, jobs)
+            found[system.name, variant] = partial(_count_naturally, runner, WORKLOADS[kind], processes, slots, jobs)
     return [Case(system, variant, run) for (system, variant), run in found.items()]
 
 
@@ -109,8 +110,8 @@ def _count_worker(system: System, workload: Workload, jobs: int) -> int:
     return counter.total()
 
 
-def _count_naturally(system: System, processes: int, slots: int, jobs: int) -> Measurements:
-    options = {"flags": ["--concurrency", str(slots)], "conn_max_age": 0, "logging": "default"}
+def _count_naturally(system: System, workload: Workload, processes: int, slots: int, jobs: int) -> Measurements:
+    options = {"flags": ["--concurrency", str(slots)], **CONNECTIONS[workload.connections], "logging": "default"}
     with delayed(system.databases, 0.0) as (databases, trips):
         stage = Stage(system, Variant(processes, options, "orm"), through=databases)
         stage.drive("bulk", jobs)
