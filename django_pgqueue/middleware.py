@@ -13,9 +13,9 @@ from datetime import UTC, datetime, tzinfo
 from typing import Any
 from zoneinfo import ZoneInfo
 
-from django.tasks.base import Task
 from django.utils import timezone, translation
 
+from .compat import AnyTask
 from .core.context import Context
 from .core.parsing import parse_time_zone
 
@@ -41,7 +41,7 @@ class _Activating:
 class LanguageMiddleware(_Activating):
     """Store the active language as ``metadata["language"]``, and activate it for each attempt."""
 
-    def process_enqueue(self, task: Task, metadata: dict[str, Any]) -> None:
+    def process_enqueue(self, task: AnyTask, metadata: dict[str, Any]) -> None:
         if language := translation.get_language():
             metadata.setdefault("language", language)
 
@@ -57,7 +57,7 @@ class LanguageMiddleware(_Activating):
 class TimeZoneMiddleware(_Activating):
     """Store the active time zone as ``metadata["time_zone"]``, and activate it for each attempt."""
 
-    def process_enqueue(self, task: Task, metadata: dict[str, Any]) -> None:
+    def process_enqueue(self, task: AnyTask, metadata: dict[str, Any]) -> None:
         metadata.setdefault("time_zone", _name_of(timezone.get_current_timezone()))
 
     def _activated(self, context: Context) -> AbstractContextManager[Any]:

@@ -95,6 +95,7 @@ def options() -> None:
     add.using(on_dependency_failure="ignore")  # error
     assert_type(add.enqueue(1).wait(timeout=5).return_value, int)
     add.using(priorty=1)  # error
+    add.using(job_key=7)  # error
 
 
 def results(context: Context) -> None:
@@ -102,6 +103,8 @@ def results(context: Context) -> None:
     assert_type(add.enqueue(1).created, bool)
     assert_type(add.enqueue(1).dependency_counts().done, int)
     assert_type(once("key", len, "text"), int)
+    once("key", abs_of, "text")  # error
+    once("key", abs_of, 1, unknown="retry")  # error
     assert_type(add.get_result("1").return_value, int)
     assert_type(send_receipt.using(priority=5).enqueue(1).return_value, str)
     assert_type(export.enqueue("orders").return_value, list[str])
