@@ -31,7 +31,7 @@ class WorkerReporter:
     Report the state of the worker *name* and of its live *children*.
 
     *failing_routines* returns the error of each, by name. *read_loop_ok_at* returns the time of the slowest control
-    loop's last iteration without a database error.
+    loop's last iteration without a database error. The supervisor sets *is_stopping* when the shutdown begins.
     """
 
     config: WorkerConfig
@@ -42,6 +42,7 @@ class WorkerReporter:
     stats_writer: StatsWriter
     failing_routines: Callable[[], dict[str, str]]
     read_loop_ok_at: Callable[[], float]
+    is_stopping: bool = False
     _loop_ok_at: float = 0.0  # until every control loop has run
     # According to the last report.
     _was_claiming: bool = True
@@ -75,6 +76,7 @@ class WorkerReporter:
             max_connections=config.connections,
             drained_at=self.drain.drained_at,
             is_claiming=self._is_claiming(),
+            is_stopping=self.is_stopping,
             failing_routines=failing,
             run_interval=config.interval,
             seconds_blocked=clock.now() - min(blocked_since) if blocked_since else None,
@@ -99,7 +101,7 @@ class WorkerReporter:
             logger.debug("Could not write the worker's final statistics or delete its row: %s", error)
 
     def _is_claiming(self) -> bool:
-        return not self.drain.is_confirmed(self.children())
+        return not (self.is_stopping or self.drain.is_confirmed(self.children()))
 
     def _is_admitting(self) -> bool:
         return not any(child.vitals().admission_failing_at for child in self.children())
