@@ -9,4 +9,6 @@ two workers, and checks several cells at a time. Each cell has its own task (`ta
 through files (`journal`). To check only some cells, set COMBINATIONS to a regular expression for their names:
 
     COMBINATIONS=handler-rate_limit .venv/bin/python -m pytest -m '' tests/combinations
+
+With REUSE_CONNECTIONS=persistent, the workers use that value. It excludes tenants, so their column is left out.
 """

@@ -24,3 +24,6 @@ LANGUAGE_CODE = "en-us"
 PGQUEUE_CELERY_APP = "tests.combinations.tasks.celery_app"
 # A job is retried in time only if its task's own backoff applies.
 TASKS = {"default": {"BACKEND": "django_pgqueue.PgQueueBackend", "QUEUES": [], "OPTIONS": {"BACKOFF": "1h"}}}
+if os.environ.get("REUSE_CONNECTIONS") == "persistent":
+    DATABASES["default"]["ENGINE"] = "django.db.backends.postgresql"
+    TASKS["default"]["OPTIONS"]["REUSE_CONNECTIONS"] = "persistent"

@@ -18,6 +18,8 @@ from .table import EXCEPTIONS, LABELS, OPTIONS_WITHOUT_COLUMN, Documented, Refus
 
 PATIENCE_SECONDS = 540  # CI ends a test after ten minutes.
 CHOSEN = [label for label in LABELS if re.search(os.environ.get("COMBINATIONS", ""), label) and cells_of(label)]
+if os.environ.get("REUSE_CONNECTIONS") == "persistent":
+    CHOSEN = [label for label in CHOSEN if not label.endswith("-tenant")]
 DOCUMENTED = {"-".join(names): each for names, each in EXCEPTIONS.items() if isinstance(each, Documented)}
 
 
