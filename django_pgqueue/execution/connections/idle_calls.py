@@ -28,7 +28,7 @@ from django_pgqueue.execution.current import ConnectionUse, current, current_res
 
 from . import persistent, session_pool
 from .pooling_backends import is_third_party
-from .sessions import PoolerSession, SessionRequest, TaskSession, session_of
+from .sessions import PoolerSession, SessionRequest, session_of
 
 logger = logging.getLogger("django_pgqueue")
 
@@ -61,11 +61,12 @@ def call_in_idle_session(wrapper: BaseDatabaseWrapper, call: str, values: Mappin
         sql, values = ROLE_SQL + sql, {**values, "pgqueue_role": role}
     is_needed = wrapper.alias in _used_aliases.get(current.get().task_path, ())
     try:
-        if persistent.resume(wrapper) and (session := session_of(wrapper.connection)):
-            return _run_in_resumed(wrapper, session, ALONE_SQL + sql, values) > 0
-        count = session_pool.run_in_idle_session(
-            wrapper, ALONE_SQL + sql, values, may_log_in=_may_log_in[wrapper.alias], is_needed=is_needed
-        )
+        if persistent.resume(wrapper):
+            count = _run_in_resumed_session(wrapper, ALONE_SQL + sql, values)
+        else:
+            count = session_pool.run_in_idle_session(
+                wrapper, ALONE_SQL + sql, values, may_log_in=_may_log_in[wrapper.alias], is_needed=is_needed
+            )
     except psycopg.OperationalError:  # A lock or a failed connection, which says nothing about the next job.
         return None
     except psycopg.Error as error:  # A trigger may need a setting of the project's, or the function may be gone.
@@ -78,7 +79,9 @@ def call_in_idle_session(wrapper: BaseDatabaseWrapper, call: str, values: Mappin
     return None if count is None else count > 0
 
 
-def _run_in_resumed(wrapper: BaseDatabaseWrapper, session: TaskSession, sql: str, values: Mapping[str, Any]) -> int:
+def _run_in_resumed_session(wrapper: BaseDatabaseWrapper, sql: str, values: Mapping[str, Any]) -> int | None:
+    if (session := session_of(wrapper.connection)) is None:  # An interruption has excluded it.
+        return None
     try:
         return session.run(sql, values)
     except BaseException:
