@@ -13,7 +13,6 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, NamedTuple
 
-from django.tasks import TaskResult
 from django.tasks.base import Task
 
 from django_pgqueue.core.backoff import Backoff
@@ -230,7 +229,7 @@ class RunningAttempt:
             self._updated = (self._updated or {}) | columns
             self.job = self.job._replace(max_attempts=columns.get("max_attempts", self.job.max_attempts))
 
-    def dependencies(self) -> Sequence[TaskResult]:
+    def dependencies(self) -> results.DependencyResults:
         return results.DependencyResults(self._database, self.job.id, self.job.backend)
 
     @property
