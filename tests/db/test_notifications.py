@@ -130,7 +130,7 @@ def test_retries_notify_but_claims_renewals_and_final_outcomes_do_not(asleep, ex
         recovered = Job.objects.recover()
         recovery = heard()
 
-    assert (len(result.finalized), len(recovered), deleted, len(lost), any(requeued)) == (3, 1, 2, 2, False)
+    assert (len(result.finalized), len(recovered), deleted, len(lost), requeued.changed) == (3, 1, 2, 2, 0)
     assert final_outcomes == []
     assert (enqueued, retried, snoozed, recovery) == (expected, expected, expected, expected)
 

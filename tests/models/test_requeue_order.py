@@ -65,7 +65,7 @@ def test_one_job_is_chosen_for_each_key_and_the_most_urgent_come_first(seed, mon
     dead = Job.objects.filter(status__in=["failed", "cancelled"])
 
     for shaped, limit in ((dead, 5), (dead.reverse(), None), (dead.order_by("pk")[:99], 10**30)):
-        counts = (len(expected[:limit]), 0, 0, len(jobs) - len(expected), 0)
+        counts = Changed(len(expected[:limit]), 0, 0, len(jobs) - len(expected), 0)
         assert shaped.dry_run().requeue(limit=limit, spread="1h") == counts
         with transaction.atomic():
             assert shaped.requeue(limit=limit, spread="1h") == counts
