@@ -43,7 +43,7 @@ def add_navigation(app, docname, source):
 def exclude_from_search(app, env):
     """The changelog and the internals would often rank above the page that answers a user's question."""
     for docname in env.found_docs:
-        if docname == "CHANGELOG" or docname.startswith("docs/internals/"):
+        if docname in ("CHANGELOG", "docs/reference/older-upgrades") or docname.startswith("docs/internals/"):
             env.metadata[docname]["no-search"] = ""
 
 
