@@ -109,7 +109,7 @@ def test_the_steps_that_it_names_leave_nothing_to_requeue(database, pgqueue):
     pgqueue("prepare-staging", "--noinput")
 
     for step in pgqueue.errors.splitlines()[1:]:
-        assert step.strip() in (DOCS / "operations/database.md").read_text()
+        assert step.strip() in (DOCS / "operations/backups.md").read_text()
         pgqueue(*step.split()[2:])
 
     assert not Job.objects.exists() and "dead_letters" not in findings()
@@ -138,8 +138,9 @@ def test_it_fails_if_a_job_is_left():
 @pytest.mark.system
 def test_the_commands_on_the_pages_work_and_uninstall_everything(monkeypatch):
     monkeypatch.setattr("sys.stdin", StringIO(f"{connection.settings_dict['NAME']}\n"))
-    pages = [DOCS / "operations/pausing.md", DOCS / "operations/database.md"]
-    lines = [line for page in pages for block in blocks(page, "sh") for line in block.text.splitlines()]
+    pages = [DOCS / f"operations/{name}.md" for name in ("pausing", "backups", "database", "upgrading")]
+    commands = [block.text for page in pages for block in blocks(page, "sh") if "pip install" not in block.text]
+    lines = "".join(commands).splitlines()
     tasks.add.enqueue(1, 2)
 
     try:

@@ -85,7 +85,7 @@ def test_a_project_adds_the_app_uninstalls_it_and_installs_it_again(tmp_path, em
     with ExitStack() as worker:
         deploy(shop, worker)
     shop.leave_jobs()
-    steps = Procedure("operations/database.md", "Uninstall")
+    steps = Procedure("operations/upgrading.md", "Uninstall")
 
     plan = shop.type(steps.code("zero --plan"))
     shop.type(steps.code("zero"))
@@ -148,7 +148,7 @@ def test_the_cron_line_works_in_a_bare_environment_and_mails_nothing(shop, tmp_p
 
 def test_a_backup_without_the_jobs_can_be_restored(shop, tmp_path, empty_database):
     shop.leave_jobs()
-    flag = Procedure("operations/database.md", "Backups").code("--exclude-table-data")
+    flag = Procedure("operations/backups.md", "Make a backup").code("--exclude-table-data")
     restored = Shop(tmp_path, empty_database)
 
     shop.type(f"pg_dump {flag} | psql --set ON_ERROR_STOP=1 {empty_database['PGDATABASE']}")

@@ -100,7 +100,7 @@ def test_uninstalling_leaves_nothing_in_either_database(shop, jobs):
     shop.configure(SEPARATE % jobs)
     shop.type(Procedure("reference/settings.md", "Using a separate database").code("manage.py migrate"))
     shop.shell("work.enqueue('pending'); legacy.delay('celery'); mail('mail')")
-    steps = Procedure("operations/database.md", "Uninstall")
+    steps = Procedure("operations/upgrading.md", "Uninstall")
 
     flag = steps.code("--database")
     command = steps.code("zero").strip()
