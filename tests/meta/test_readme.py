@@ -146,7 +146,6 @@ def test_the_figures_are_those_of_the_performance_page():
     orm = medians("ORM tasks")
     defaults = {
         "django_pgqueue,": orm["django_pgqueue, one process"][2],
-        "Celery bridge,": orm["Celery bridge, a process per slot"][0],
         "Celery,": orm["Celery, prefork"][0],
     }
     text = section(README, "Performance")
@@ -155,6 +154,7 @@ def test_the_figures_are_those_of_the_performance_page():
         [default, max(max(rates) for name, rates in orm.items() if name.startswith(system))]
         for system, default in defaults.items()
     ]
+    assert f"runs {orm['Celery bridge, a process per slot'][0]:.0f} times a second" in text
 
 
 def medians(title):
