@@ -1,4 +1,4 @@
-"""The steps in docs/operations/security.md that erase a person's queued email."""
+"""The steps in docs/howto/erasure.md that erase a person's queued email."""
 
 import pytest
 from django.core.mail import send_mail
@@ -14,7 +14,7 @@ pytestmark = pytest.mark.django_db(transaction=True)
 def test_only_the_persons_messages_are_erased(smtp, pgqueue):
     for recipients in (["ann@example.com"], ["Ann <ann@example.com>", BOB], ["joann@example.com", ADA]):
         send_mail("Hello", "Hello", None, recipients)
-    steps = Procedure("operations/security.md", "Erase one person's jobs")
+    steps = Procedure("howto/erasure.md", "Erase the jobs")
     commands = steps.code("pgqueue cancel").replace("customer_id=42", steps.code("recipients="))
 
     for line in commands.splitlines():

@@ -55,11 +55,11 @@ def tables_that_mention(email):
 
 
 class TestErasing:
-    document = "operations/security.md"
+    document = "howto/erasure.md"
     given = (("tasks", PERSONAL_TASKS),)
 
     def erase(self, pgqueue):
-        steps = Procedure(self.document, "Erase one person's jobs")
+        steps = Procedure(self.document, "Erase the jobs")
         exec(steps.code("Schedule.objects"), {})
         outputs = type_commands(pgqueue, steps.code("pgqueue cancel"))
         exec(steps.code("Effect.objects"), {})
@@ -87,6 +87,14 @@ class TestErasing:
         assert cancelled.startswith("4 cancelled") and "shop" not in listed
         assert (tables_that_mention(ANN[1]), tables_that_mention(JOANN[1])) == (set(), others)
         assert (Job.objects.count(), len(others)) == (3, 5)
+
+    def test_the_preview_lists_only_the_persons_jobs_and_changes_none(self, shop, pgqueue):
+        shop.tasks.fail.enqueue_many([ANN, JOANN])
+
+        [listed] = type_commands(pgqueue, block_with(self.document, "--limit 1000").text)
+
+        assert ANN[1] in listed and JOANN[1] not in listed
+        assert Job.objects.filter(status="pending").count() == 2
 
     def test_the_deferred_call_of_another_person_still_runs(self, shop, pgqueue):
         shop.tasks.copy_to_crm.enqueue(*ANN)
@@ -201,7 +209,7 @@ def test_the_commands_for_troubleshooting_describe_a_job(pgqueue):
 
 def test_a_model_can_be_taken_out_of_the_admin():
     with mock.patch.dict(django_admin.site._registry):
-        exec(block_with("operations/admin.md", "unregister").text, {})
+        exec(block_with("howto/customize-the-admin.md", "unregister(Effect)").text, {})
 
         assert not django_admin.site.is_registered(Effect)
 

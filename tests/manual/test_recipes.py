@@ -209,7 +209,7 @@ class TestConvertingACeleryTask:
 
 
 class TestKeepingASecret:
-    given = (("tasks", block_with("operations/security.md", "sensitive_variables").text),)
+    given = (("tasks", block_with("howto/secrets.md", "sensitive_variables").text),)
 
     def test_the_card_is_masked(self, shop, pgqueue):
         job_id = shop.tasks.charge_card.enqueue(8642, "4111-1111").job_id

@@ -1,4 +1,4 @@
-"""A project that uses the admin theme named by THEME, set up as docs/howto/integrations.md says."""
+"""A project that uses the admin theme named by THEME, set up as docs/howto/customize-the-admin.md says."""
 
 import os
 
