@@ -12,7 +12,7 @@ from django.utils.safestring import SafeString
 
 from django_pgqueue.testing import run_jobs
 from tests.support.app.tasks import describe_value
-from tests.support.documents import DOCS
+from tests.support.documents import DOCS, section
 
 pytestmark = pytest.mark.django_db
 
@@ -29,17 +29,17 @@ pytestmark = pytest.mark.django_db
         ("lazy", lazystr("text"), "text"),
         ("safe string", SafeString("<b>"), "<b>"),
         ("`bytes`", b"text", "text"),
+        ("1e16", 1e16, 10**16),
         ("`QueryDict`", QueryDict("a=1&b=2"), {"a": "1", "b": "2"}),
     ],
 )
 def test_a_value_arrives_as_the_manual_says(term, value, arrives_as):
-    section = (DOCS / "howto/enqueue.md").read_text().partition("### Values that change")[2].partition("###")[0]
     describe_value.enqueue(value)
 
     [result] = run_jobs()
 
     assert result.return_value == describe_value.call(arrives_as)
-    assert term in section
+    assert term in section(DOCS / "howto/enqueue.md", "Values that change")
 
 
 def test_other_enums_are_refused():

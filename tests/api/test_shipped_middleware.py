@@ -1,4 +1,4 @@
-"""The middleware for language and time zone, and the examples in docs/howto/middleware.md."""
+"""The middleware for language and time zone, and the examples in docs/howto/middleware.md and startup.md."""
 
 import json
 import sys
@@ -111,8 +111,8 @@ def test_an_invalid_value_fails_only_its_job(db, metadata):
 def example(monkeypatch):
     """Return a function that imports the guide's block for a file."""
 
-    def load(name):
-        [block] = [each for each in blocks(DOCS / "howto/middleware.md") if each.file_name == f"shop/{name}.py"]
+    def load(name, page="howto/middleware.md"):
+        [block] = [each for each in blocks(DOCS / page) if each.file_name == f"shop/{name}.py"]
         module = types.ModuleType(f"tests.support.app.middleware_guide_{name}")
         monkeypatch.setitem(sys.modules, module.__name__, module)
         exec(compile(block.text, block.place, "exec"), vars(module))
@@ -146,7 +146,7 @@ def test_request_id_reaches_a_job_and_the_jobs_that_it_enqueues(db, settings, ex
 
 def test_receiver_accepts_the_signal(example, caplog):
     caplog.set_level("INFO", logger="shop")
-    module = example("receivers")
+    module = example("receivers", "howto/startup.md")
 
     worker_process_started.send(None, backend="default", concurrency=4)
 

@@ -53,7 +53,8 @@ def start(name, argument, options):
 
 @pytest.fixture
 def start_shop(tmp_path, start_worker):
-    examples = [each.text for each in blocks(DOCS / "howto/timeouts.md", "python") if each.file_name]
+    pages = "howto/timeouts.md", "reference/interruptions.md"
+    examples = [each.text for page in pages for each in blocks(DOCS / page, "python") if each.file_name]
     (tmp_path / "advice").mkdir()
     (tmp_path / "advice/tasks.py").write_text("".join(examples) + START)
     for module in ("accounts", "reports"):
