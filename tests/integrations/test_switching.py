@@ -14,7 +14,8 @@ from tests.support.workers import is_alive
 pytestmark = [pytest.mark.system, pytest.mark.linux, pytest.mark.django_db]
 
 CELERY = DOCS / "howto/from-celery.md"
-OTHERS = DOCS / "howto/from-other-queues.md"
+DJANGO_Q2 = DOCS / "howto/from-django-q2.md"
+RQ = DOCS / "howto/from-rq.md"
 
 FILES = {
     "manage.py": """
@@ -133,8 +134,8 @@ def environment():
     [
         pytest.param(CELERY, block(CELERY, "sh", "runworker"), id="Celery"),
         *(pytest.param(CELERY, each, id=f"Celery's table {n}") for n, each in enumerate(commands_in_celerys_table())),
-        pytest.param(OTHERS, block(OTHERS, "sh", "runworker --concurrency"), id="RQ"),
-        pytest.param(OTHERS, block(OTHERS, "sh", "--max-jobs 500"), id="django-q2"),
+        pytest.param(RQ, block(RQ, "sh", "runworker"), id="RQ"),
+        pytest.param(DJANGO_Q2, block(DJANGO_Q2, "sh", "runworker"), id="django-q2"),
     ],
 )
 def test_a_worker_command_shares_one_import_through_a_replacement_and_a_shutdown(tmp_path, environment, page, command):

@@ -171,6 +171,14 @@ def test_the_settings_for_a_search_path_put_the_tables_into_that_schema(tmp_path
     assert shop.sql("SELECT status FROM jobs.django_pgqueue_job") == [("done",)]
 
 
+def test_the_command_that_limits_memory_runs_jobs(shop):
+    shop.shell("work.enqueue('pending')")
+
+    shop.type(block_with("operations/tuning.md", "--max-memory").text.strip() + " --burst")
+
+    assert shop.events() == {"pending": 1}
+
+
 def test_the_settings_for_persistent_connections_pass_the_checks_and_run_jobs(shop):
     shop.configure(block_with("operations/tuning.md", "persistent").text)
     shop.shell("work.enqueue('pending')")

@@ -300,7 +300,7 @@ def test_a_project_that_only_consumes_ships_each_order_once(rabbit, use_broker, 
         assert project.run(*MANAGE, "shell", "-v0", "-c", SHIPPED) == "7 8\n"
 
 
-# ---- the example in docs/operations/scaling.md
+# ---- the example in docs/howto/forward-to-celery.md
 
 SETTINGS = """
 import os
@@ -334,7 +334,7 @@ REPEAT = "from django_pgqueue.models import Job; Job.objects.update(status='pend
 @pytest.fixture
 def project(rabbit, tmp_path):
     files = {"mysite/settings.py": SETTINGS, "shop/__init__.py": "", "shop/reports.py": REPORTS, "reports": ""}
-    with project_of("operations/scaling.md", files, tmp_path, rabbit, programs=programs_with("celery")) as project:
+    with project_of("howto/forward-to-celery.md", files, tmp_path, rabbit, programs=programs_with("celery")) as project:
         yield project
 
 
@@ -349,7 +349,7 @@ def test_celery_runs_the_jobs_of_a_queue_once_each_under_their_ids(rabbit, proje
     second = project.run(*MANAGE, "shell", "-v0", "-c", ENQUEUE).strip()
     project.run(*MANAGE, "runworker", "--burst")
 
-    export, worker = block_with("operations/scaling.md", "celery -A").text.splitlines()
+    export, worker = block_with("howto/forward-to-celery.md", "celery -A").text.splitlines()
     with project.running("bash", "-c", f"{export}; exec {worker} --concurrency 1"):
         wait_until(lambda: f"{second} 7" in (tmp_path / "reports").read_text(), "Celery to run the last job")
 
