@@ -36,6 +36,7 @@ def send_report(text):
     Mark.objects.create(note=f"report {text}")
 """,
     "def fetch_rows(): ...": 'def fetch_rows(): return ["slow feed"]',
+    "def render_month(month): ...": 'def render_month(month): return f"{month}\\n"',
 }
 PROJECT = """
 from django.db import connection
@@ -62,6 +63,7 @@ from tests.settings import *
 
 sys.path.insert(0, os.path.dirname(__file__))  # the example project has a shop too
 INSTALLED_APPS += ["shop"]
+MEDIA_ROOT = os.path.dirname(__file__)
 """
 
 
@@ -239,3 +241,12 @@ def test_a_schedule_starts_no_batch_while_the_last_is_unfinished(start_shop):
     assert reports() == ["1 of 1 done"]
 
     assert (while_running, run_schedule()) == ([1, 1], 2)
+
+
+def test_the_summary_joins_the_files_of_the_parts_in_their_order(start_shop, tmp_path):
+    start_shop()
+
+    call("start_export", 7, ["jan", "feb", "mar"])
+
+    summary = wait_until(jobs("join_months").filter(status="done").first, "the summary")
+    assert (tmp_path / summary.return_value).read_text() == "jan\nfeb\nmar\n"
