@@ -36,7 +36,7 @@ _SQL_IGNORES = Documented(
 )
 _RUNS_IN_PUBLIC = Documented(
     "No tenant has made the call.",
-    "howto/integrations.md",
+    "howto/tenants.md",
     "The jobs of `@schedule` and [of SQL](sql.md) run in `public`.",
     check=columns.it_runs_in_public,
 )

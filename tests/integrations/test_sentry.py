@@ -2,18 +2,19 @@
 
 import pytest
 
+from tests.support.documents import block_with
 from tests.support.packages import programs_with
 from tests.support.projects import Project, new_database
 
 pytestmark = [pytest.mark.package, pytest.mark.django_db]
 
-SETTINGS = """
-import logging
+PAGE = "operations/alerts.md"
+PROJECT = """
 import os
+from functools import partial
 from pathlib import Path
 
 import sentry_sdk
-from sentry_sdk.integrations.logging import LoggingIntegration
 from sentry_sdk.transport import Transport
 
 
@@ -25,11 +26,7 @@ class Kept(Transport):
                 print([event["level"], event["logger"], errors], file=file)
 
 
-sentry_sdk.init(
-    dsn="https://key@sentry.invalid/1",
-    integrations=[LoggingIntegration(event_level=logging.ERROR)],
-    transport=Kept,
-)
+sentry_sdk.init = partial(sentry_sdk.init, dsn="https://key@sentry.invalid/1", transport=Kept)
 DATABASES = {"default": {"ENGINE": "django.db.backends.postgresql", "NAME": os.environ["DATABASE_NAME"]}}
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 INSTALLED_APPS = ["django_pgqueue", "shop"]
@@ -37,13 +34,8 @@ SECRET_KEY = "sentry"
 TASKS = {"default": {"BACKEND": "django_pgqueue.PgQueueBackend"}}
 USE_TZ = True
 """
-QUIET_FRAMEWORK = """
-LOGGING = {
-    "version": 1,
-    "disable_existing_loggers": False,
-    "loggers": {"django.tasks": {"level": "CRITICAL"}},
-}
-"""
+SETTINGS = PROJECT + block_with(PAGE, "sentry_sdk.init").text
+QUIET_FRAMEWORK = block_with(PAGE, "CRITICAL").text
 TASKS = """
 from django_pgqueue import task
 

@@ -40,7 +40,10 @@ def delay_of(job):
 class TestQuotas:
     page = "howto/quotas.md"
     given = (
-        ("services", "from unittest import mock\ngeocode, post, translate = mock.Mock(), mock.Mock(), mock.Mock()"),
+        (
+            "services",
+            "from unittest import mock\ngeocode, guess_location, post, translate = (mock.Mock() for _ in range(4))",
+        ),
         ("tasks", source(*(block for block in blocks(DOCS / page, "python") if not block.file_name))),
     )
 
@@ -81,6 +84,26 @@ class TestQuotas:
 
         assert list(Job.objects.order_by("pk").values_list("status", flat=True)) == ["pending", "blocked", "done"]
         assert delay_of(Job.objects.get(pk=first)) == minutes
+
+    def test_a_job_that_dismisses_its_snooze_succeeds_with_the_fallback(self, shop):
+        shop.services.guess_location.return_value = "Norway"
+        shop.tasks.geocoder.pause("1h")
+        shop.tasks.locate_or_guess.enqueue("Oslo")
+
+        [result] = run_jobs()
+
+        assert (result.return_value, shop.services.geocode.called) == ("Norway", False)
+
+    def test_the_view_answers_429_while_the_quota_of_the_tasks_is_paused(self, shop, rf):
+        shop.services.geocode.return_value = "Norway"
+        request = rf.get("/", {"address": "Oslo"})
+
+        before = shop.tasks.find_address(request)
+        shop.tasks.geocoder.pause("1h")
+        during = shop.tasks.find_address(request)
+
+        assert (before.status_code, during.status_code, shop.services.geocode.call_count) == (200, 429, 1)
+        assert round(int(during["Retry-After"]) / 3600) == 1
 
     def test_the_rate_that_the_page_chooses_stays_below_the_services_limit(self):
         block = block_with(self.page, "The service allows 600").text
@@ -156,6 +179,18 @@ class TestOutbox:
 class TestStoredSchedules:
     document = "howto/stored-schedules.md"
     given = (("tasks", SHOP_TASKS),)
+
+    def test_a_schedule_is_created_disabled_and_deleted_by_its_name(self, shop):
+        disable, delete = block_with(self.document, "is_enabled=False").text.splitlines()
+        exec(source(block_with(self.document, ".save()")), names := {})
+        [first_run] = Schedule.objects.get(args=[42]).next_runs(1)
+
+        exec(disable, names)
+        later_runs = Schedule.objects.get().next_runs(1)
+        exec(delete, names)
+
+        assert (first_run.astimezone(ZoneInfo("Asia/Tokyo")).hour, later_runs) == (7, [])
+        assert not Schedule.objects.exists()
 
     def test_the_calls_create_their_schedules_once(self, shop):
         for _ in range(2):
