@@ -21,6 +21,7 @@ from django_pgqueue.testing import (
     run_jobs,
 )
 from tests.support.app import tasks
+from tests.support.app.decorated_tasks import ship
 from tests.support.app.models import Mark
 from tests.support.helpers import backend, run_sql
 from tests.support.jobs import enqueue
@@ -78,6 +79,14 @@ def test_names_are_found_behind_a_decorator():
     tasks.confirm_order_durably.enqueue(1)
 
     assert is_enqueued(tasks.confirm_order_durably, number=1)
+
+
+def test_a_decorator_that_names_the_context_may_take_arguments_of_its_own():
+    ship.enqueue(1, shop="north")
+
+    assert is_enqueued(ship, 1)
+    assert is_enqueued(ship, 1, shop="north")
+    assert not is_enqueued(ship, 1, shop="south")
 
 
 def test_typed_values_match_with_their_types():

@@ -150,3 +150,17 @@ def priced(amount, currency):
 @in_tenant
 def priced_in_tenant(amount, currency):
     return f"{amount} {currency}"
+
+
+def in_shop(function):
+    @wraps(function)
+    def wrapper(context, *args, **kwargs):
+        return [kwargs.pop("shop"), function(context, *args, **kwargs)]
+
+    return wrapper
+
+
+@task(takes_context=True)
+@in_shop
+def ship(context, order_id):
+    return order_id
