@@ -1,5 +1,6 @@
 """A server's limits on recipients and on refusals keep no valid recipient from a message, and give nobody two."""
 
+import copy
 import math
 import random
 import smtplib
@@ -9,10 +10,24 @@ from django.core import mail
 from django.core.mail.backends import smtp as django_smtp
 from django.test.utils import override_settings
 
+from django_pgqueue.contrib.mail import pipelining
+from django_pgqueue.exceptions import TaskTimeout
 from django_pgqueue.testing import run_jobs
 from tests.support.smtp import HANG, HANG_UP, Session
 
-from .helpers import ADA, APP, BOB, GONE, mail_jobs, mail_settings, readers, refused_addresses, retry_now, statuses
+from .helpers import (
+    ADA,
+    APP,
+    BOB,
+    GONE,
+    SMTP,
+    mail_jobs,
+    mail_settings,
+    readers,
+    refused_addresses,
+    retry_now,
+    statuses,
+)
 
 pytestmark = [
     pytest.mark.django_db,
@@ -134,6 +149,34 @@ def test_a_hangup_instead_of_the_confirmation_is_not_followed_by_another_copy_at
     send_and_run(ADA, GONE)
 
     assert (smtp.recipients, statuses()[0]) == ([ADA], "pending")
+
+
+class Archiving(django_smtp.EmailBackend):
+    def send_messages(self, messages):
+        archived = copy.copy(messages[0])
+        archived.recipients = lambda: [*messages[0].recipients(), BOB]
+        return super().send_messages([archived])
+
+
+@pytest.mark.parametrize("parts_before", [0, 1, 2])
+@pytest.mark.parametrize(("backend", "added"), [(SMTP, []), (f"{__name__}.Archiving", [BOB])])
+def test_an_interruption_between_the_parts_repeats_none(smtp, monkeypatch, parts_before, backend, added):
+    send_content, smtp.max_recipients = pipelining.send_content, 5
+
+    def send_or_interrupt(connection, content):
+        if len(smtp.received) == parts_before:
+            monkeypatch.setattr(pipelining, "send_content", send_content)
+            raise TaskTimeout
+        send_content(connection, content)
+
+    monkeypatch.setattr(pipelining, "send_content", send_or_interrupt)
+    with override_settings(**mail_settings(smtp.port, backend)):
+        send_and_run(GONE, *readers(12))
+        assert (len(smtp.received), statuses()) == (parts_before, ["pending"])
+        retry_now()
+
+    assert (smtp.recipients, refused_addresses(), statuses()) == (readers(12) + added, [GONE], ["failed"])
+    assert mail_jobs().get().metadata["_progress"]["total"] == 13 + len(added)
 
 
 class Observed(django_smtp.EmailBackend):
