@@ -67,7 +67,7 @@ def test_a_queryset_hides_only_the_handler_of_a_hidden_job(admin, handlers, show
     assert ["private-salary" in page for page in pages] == [False] * 5
     assert "public-price" in text_of(admin.get(page_of(visible)))
     assert listed_handlers(admin) == listed_handlers(admin, status="failed") == {visible}
-    assert (listed_handlers(admin, q="salary"), listed_handlers(admin, q="price")) == (set(), {visible})
+    assert [listed_handlers(admin, q=text) for text in ("private-salary", "public-price")] == [set(), {visible}]
 
 
 def test_an_action_on_all_jobs_leaves_the_hidden_handler_alone(admin, handlers, show_only):

@@ -12,6 +12,7 @@ from django_pgqueue.core.keys import resolve_keys
 from django_pgqueue.core.outcomes import Failed, Released, Retried, outcome_for_error
 from django_pgqueue.db.limits import admission, state
 from django_pgqueue.models import Job, LaneCall
+from django_pgqueue.worker.child.limit_updater import LimitUpdater
 from tests.support.app.tasks import nothing
 from tests.support.helpers import claim_jobs, claim_one, make_due, row, run_sql
 from tests.support.jobs import enqueue, enqueue_in
@@ -19,6 +20,12 @@ from tests.support.limits import DAILY, ERROR, ORDER, RATE, add_start, admit, fi
 from tests.support.rows import HOUR, unchanged
 
 pytestmark = pytest.mark.django_db(transaction=True)
+
+
+@pytest.fixture(autouse=True)
+def _keep_the_stored_limits(monkeypatch):
+    """The task's code has no rate limit, so a driver's scan would remove it from the jobs, on another thread."""
+    monkeypatch.setattr(LimitUpdater, "scan_soon", lambda updater: None)
 
 
 def starts():
