@@ -36,14 +36,19 @@ HANDLER_WITH_DEAD_LETTER = """django_pgqueue_job AS handler
 
 
 class _HasStandInAmong(OwnRowExpression, models.Func):
-    """Takes a handler's ID and a subquery of jobs. For that subquery, WITH replaces the table with the stand-in."""
+    """
+    Takes a handler's ID and a subquery of jobs. For that subquery, WITH replaces the table with the stand-in.
+
+    The planner charges this to every job, although only handlers need it, and would spend a second on JIT compilation
+    for each slice of a search. It divides the cost of EXISTS by the rows that it expects, so the series lowers that.
+    """
 
     template = f"""EXISTS (WITH django_pgqueue_job AS (
         SELECT stand_in.*
           FROM {HANDLER_WITH_DEAD_LETTER}
          CROSS JOIN LATERAL jsonb_populate_record(handler, {DEAD_LETTER_COLUMNS}) AS stand_in
-         WHERE handler.id = %(expressions)s)"""
-    arg_joiner = ") "
+         WHERE handler.id = %(expressions)s AS visible)"""
+    arg_joiner = ") SELECT generate_series(1, 1000) FROM "
     output_field = models.BooleanField()
 
 

@@ -1,17 +1,21 @@
 """A subclass that hides a job also hides the job of its handler, which repeats the arguments and the error."""
 
+import json
+
 import pytest
 from django.contrib.admin import site
 from django.db.models import Q
 
 from django_pgqueue.admin import JobAdmin
+from django_pgqueue.admin.hidden_handlers import without_hidden_handlers
 from django_pgqueue.models import Job
+from django_pgqueue.models.finding.table import SLICE_ROWS
 from django_pgqueue.testing import run_jobs
 from tests.support.admin_pages import LIST, OVERVIEW, page_of, run_action, shown_ids, text_of
 from tests.support.app.models import Mark
 from tests.support.app.secret_tasks import BROKEN, report, sync
 from tests.support.helpers import run_sql
-from tests.support.jobs import make_job
+from tests.support.jobs import enqueue_jobs, make_job
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("in_english")]
 
@@ -115,6 +119,16 @@ def test_an_invalid_column_does_not_break_the_list(admin, show_only, stored):
     show_only(~Q(queue_name="slow"))
 
     assert shown_ids(admin.get(LIST)) == [other.pk]
+
+
+def test_the_estimated_cost_of_searching_a_slice_causes_no_jit_compilation():
+    count, jit_above_cost = 2000, 100_000
+    enqueue_jobs(count)
+    run_sql("ANALYZE django_pgqueue_job")
+
+    [explained] = json.loads(without_hidden_handlers(Job.objects.exclude(queue_name="slow")).explain(format="json"))
+
+    assert explained["Plan"]["Total Cost"] / count * SLICE_ROWS < jit_above_cost
 
 
 @pytest.mark.parametrize("is_deleted", [False, True])
