@@ -50,7 +50,7 @@ class Executor:
         """
         Return whether the job must not start, because it lacks the limits of *task* or was admitted under others.
 
-        Raises ``ValueError`` if the job needs a key that can't be computed.
+        If the job needs a key that can't be computed, raise the error of the key's template or function.
         """
         return False
 

@@ -261,6 +261,11 @@ class RunningAttempt:
             self.executor, self._returned, self._error = DIRECT_EXECUTOR, None, None
             del self.args, self.kwargs, self._quotas  # The attempt is kept until its whole batch has been written.
 
+    def conclude_uncalled(self, error: Exception, backoff: Backoff | None) -> FinishedAttempt:
+        """Return the finished attempt, as if the task had raised *error*."""
+        self._error = error
+        return self.conclude(backoff)
+
     def _verdict_on(self, error: BaseException, backoff: Backoff | None) -> tuple[Outcome, BaseException]:
         return verdict.of_error(
             self.job,

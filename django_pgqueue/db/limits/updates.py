@@ -10,6 +10,7 @@ from django_pgqueue.core.outcomes import ClaimedJob
 from django_pgqueue.db.base import Connection, fetch
 from django_pgqueue.db.check_kinds import IS_START
 from django_pgqueue.db.notifications import notify_queues_sql
+from django_pgqueue.db.tenants import schema_sql
 
 from ..workers import IS_NEWER
 
@@ -25,6 +26,7 @@ class LiveJob(NamedTuple):
     group: Group | None
     version: str = ""
     arg_types: str | None = None
+    schema: str | None = None  # see `db.tenants`
 
 
 # The queues served by live workers that started after this one.
@@ -43,7 +45,7 @@ def newer_workers(connection: Connection, backend: str, name: str) -> list[dict[
     ]
 
 
-_COLUMNS = """id, task_path, queue_name, args::text, kwargs::text, arg_types::text,
+_COLUMNS = f"""id, task_path, queue_name, args::text, kwargs::text, arg_types::text, {schema_sql()},
            lane, lane_limit, lane_rate, lane_seconds, lane_waits, xmin::text"""
 
 # The next jobs of each rate-limited group: its first pending job (a postponed retry) and its first blocked job.
@@ -230,6 +232,6 @@ def update(connection: Connection, jobs: Sequence[LiveJob]) -> set[int]:
 
 
 def _live_job(row: Sequence[Any]) -> LiveJob:
-    job_id, task_path, queue_name, args, kwargs, arg_types, name, *limits, version = row
+    job_id, task_path, queue_name, args, kwargs, arg_types, schema, name, *limits, version = row
     group = None if name is None else Group(name, *limits)
-    return LiveJob(job_id, task_path, queue_name, args, kwargs, group, version, arg_types)
+    return LiveJob(job_id, task_path, queue_name, args, kwargs, group, version, arg_types, schema)

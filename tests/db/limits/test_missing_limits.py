@@ -9,7 +9,7 @@ from django.db import connection
 
 from django_pgqueue.db.limits import updates
 from django_pgqueue.models import Job
-from tests.support.app.deployed_tasks import call_service, call_service_for
+from tests.support.app.deployed_tasks import call_marked_service, call_service, call_service_for, call_tenants_service
 from tests.support.app.models import Mark
 from tests.support.helpers import claim_one, row, run_sql, wait_until
 from tests.support.jobs import TASK_PATH, enqueue, enqueue_jobs, member
@@ -17,6 +17,7 @@ from tests.support.limits import TWO
 from tests.support.monitoring import register_fake_worker
 from tests.support.reads import rows_read_by
 from tests.support.rows import HOUR, ago, from_now, update
+from tests.support.tenant_packages import tenant_schemas
 from tests.support.workers import barrier, wait_for_mark, wait_for_status
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -76,12 +77,42 @@ def test_a_key_is_computed_from_the_typed_arguments(start_worker):
 
 def test_a_job_from_sql_fails_unstarted_if_its_key_cannot_be_computed(start_worker):
     [job_id] = enqueue_in_sql(call_service_for, "2026-01-01", GATE)
+    update(job_id, max_attempts=1)
 
     start_worker()
 
     wait_for_status(job_id, "failed")
-    assert "the task's order_key or limit_key has raised AttributeError" in Job.objects.get().last_error
+    attempt = Job.objects.get().failed_attempts.get()
+    assert attempt.error_class == "builtins.AttributeError"
+    assert "its order_key or limit_key could not be computed" in attempt.traceback
     assert not Mark.objects.exists()
+
+
+def test_a_job_from_sql_is_retried_until_its_key_can_be_computed(start_worker):
+    [job_id] = enqueue_in_sql(call_marked_service)
+    update(job_id, max_attempts=1000)
+    start_worker()
+    wait_until(Job.objects.get().failed_attempts.exists, "the key function to fail")
+
+    Mark.objects.create(note="crm")
+
+    wait_for_status(job_id, "done")
+    assert Job.objects.get().lane == "limit:crm"
+
+
+def test_a_key_function_runs_in_the_schema_of_the_job(start_worker, tmp_path):
+    (tmp_path / "with_tenants.py").write_text(
+        "from tests.settings import *\nDATABASES['default']['ENGINE'] = 'tests.combinations.tenant_backend'"
+    )
+    ids = enqueue_in_sql(call_tenants_service, count=3)
+    update(ids[0], metadata={"tenant": "blue"})  # A handler has the metadata of its dead letter.
+    update(ids[1], metadata={"tenant": "green"})
+
+    with tenant_schemas():
+        start_worker(DJANGO_SETTINGS_MODULE="with_tenants", PYTHONPATH=str(tmp_path)).wait_ready()
+        wait_until(lambda: statuses() == ["done"] * 3, "the jobs to run")
+
+    assert [Job.objects.get(pk=pk).lane for pk in ids] == ["limit:blue", "limit:green", "limit:public"]
 
 
 def test_a_job_to_which_enqueue_gave_no_key_runs_although_the_function_fails_in_the_worker(start_worker):
