@@ -43,19 +43,26 @@ def newer_worker(transactional_db):
 
 
 @pytest.mark.parametrize("limits", [{"max_running": 1}, {"order_key": "{note}"}, {"rate_limit": "1/h"}], ids=str)
-def test_a_worker_that_is_not_the_newest_adds_them(start_worker, newer_worker, limits):
-    enqueue_in_sql(call_service, "sql", GATE, count=6)
+@pytest.mark.parametrize("source", ["sql", "other code"])
+def test_a_worker_that_is_not_the_newest_adds_them(start_worker, newer_worker, limits, source):
+    if source == "sql":
+        enqueue_in_sql(call_service, source, GATE, count=6)
+    else:
+        call_service.enqueue_many([[source, GATE]] * 6)
 
     with barrier(GATE):
         worker = start_worker("--concurrency", "4", DEPLOYED_LIMITS=json.dumps(limits))
-        wait_for_mark("sql")
+        wait_for_mark(source)
         wait_until(lambda: statuses() == ["blocked"] * 5 + ["running"], "the others to be blocked")
 
         assert Mark.objects.count() == 1
     assert "Applied" not in worker.log
 
 
-def test_the_newest_worker_adds_them_to_a_backlog_without_claiming_each_job(start_worker):
+@pytest.mark.parametrize("is_newest", [True, False])
+def test_a_worker_adds_them_to_a_backlog_from_sql_without_claiming_each_job(start_worker, request, is_newest):
+    if not is_newest:
+        request.getfixturevalue("newer_worker")
     enqueue_in_sql(call_service, "sql", GATE, count=1200)
 
     with barrier(GATE):
