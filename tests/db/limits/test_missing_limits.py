@@ -66,7 +66,7 @@ def test_a_worker_adds_them_to_a_backlog_from_sql_without_claiming_each_job(star
     enqueue_in_sql(call_service, "sql", GATE, count=1200)
 
     with barrier(GATE):
-        start_worker("--concurrency", "1", DEPLOYED_LIMITS=json.dumps({"max_running": 1}))
+        start_worker("--concurrency", "1" if is_newest else "2", DEPLOYED_LIMITS=json.dumps({"max_running": 1}))
         wait_until(lambda: not Job.objects.filter(lane=None).exists(), "all jobs to have the limit")
 
         assert Job.objects.filter(claim_version=0).count() > 600
