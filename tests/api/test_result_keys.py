@@ -1,4 +1,4 @@
-"""A task's return value may have the keys that JSON converts. Values that a task reads back may not."""
+"""A task's return value may have the keys that JSON converts. So may an effect's result, but arguments may not."""
 
 import json
 from collections import Counter
@@ -7,7 +7,7 @@ from http import HTTPStatus
 
 import pytest
 
-from django_pgqueue import Fail, once
+from django_pgqueue import once
 from django_pgqueue.core.serialization import encode_return_value
 from django_pgqueue.testing import run_jobs
 from tests.support.app import result_tasks, tasks
@@ -41,8 +41,10 @@ def test_the_job_succeeds_and_its_values_keep_their_types(db, task, backend):
     assert result.return_value == {"7": Decimal("1.50")}
 
 
-def test_arguments_and_effects_are_refused_with_the_remedy(db):
+def test_arguments_are_refused_with_the_remedy(db):
     with pytest.raises(TypeError, match=r"Convert them with str\(\)"):
         tasks.echo.enqueue({7: 2})
-    with pytest.raises(Fail, match=r"Convert them with str\(\)"):
-        once("count", lambda: {7: 2})
+
+
+def test_an_effect_returns_the_same_keys_the_first_time_and_later(db):
+    assert [once("count", lambda: {7: 2}) for _ in range(2)] == [{"7": 2}] * 2
