@@ -72,7 +72,7 @@ from django.contrib.auth.models import User
 from django.core.management import call_command
 from django.test import Client
 from django_pgqueue import consume_once, once
-from django_pgqueue.models import Job
+from django_pgqueue.models import Changed, Job
 from django_pgqueue.problems import find_problems
 
 call_command("check", databases=["default"], fail_level="WARNING", stdout=io.StringIO())
@@ -86,7 +86,7 @@ for call in (lambda: once("key", int), consume_once("id")(int), Job.objects.stat
     with pytest.raises(django.db.NotSupportedError, match=r"needs PostgreSQL.*ENGINE"):
         call()
 for filters in ({}, {"status": "failed"}, {"task_path": "shop.a", "job_key": "a"}, {"pk__range": (1, 3)}):
-    assert not any([*Job.objects.filter(**filters).cancel(), *Job.objects.filter(**filters).requeue()])
+    assert Job.objects.filter(**filters).cancel() == Job.objects.filter(**filters).requeue() == Changed(0, 0, 0)
 call_command("migrate", "django_pgqueue", "zero", verbosity=0)
 print([name for name in django.db.connection.introspection.table_names() if "pgqueue" in name])
 """
