@@ -1,7 +1,7 @@
 import pytest
 from django.template.base import VariableNode
 
-from tests.support.admin_pages import LIST, OVERVIEW
+from tests.support.admin.pages import LIST, OVERVIEW
 
 # The navigation bar, in its order.
 MAIN_PAGES = {

@@ -14,12 +14,12 @@ from django_pgqueue.admin import JobAdmin, schedule_actions
 from django_pgqueue.db.controls import paused_queues, paused_tasks
 from django_pgqueue.models import Effect, Job, Pause, Schedule, ScheduleProgress, TaskPause, Worker
 from django_pgqueue.overrides import list_overrides, override_limit
-from tests.support.admin_pages import LIST, OVERVIEW, messages_of, page_of, run_action, shown_ids, text_of
+from tests.support.admin.forms import submit_form
+from tests.support.admin.pages import LIST, OVERVIEW, messages_of, page_of, run_action, shown_ids, text_of
 from tests.support.app.admin_tasks import log_in
-from tests.support.forms import submit_form
+from tests.support.features.monitoring import make_worker
+from tests.support.features.schedules import make_schedule
 from tests.support.jobs import NOON, TASK_PATH, make_attempt, make_job, make_jobs, primary_keys
-from tests.support.monitoring import make_worker
-from tests.support.schedules import make_schedule
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("in_english")]
 

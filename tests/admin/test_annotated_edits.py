@@ -13,9 +13,9 @@ from django.http import QueryDict
 from django_pgqueue.core.serialization import restore_call
 from django_pgqueue.models import Job, Schedule
 from django_pgqueue.testing import run_jobs
-from tests.support.admin_pages import LIST
+from tests.support.admin.forms import submit_form
+from tests.support.admin.pages import LIST
 from tests.support.app.annotated_tasks import decorated, invoice, plain
-from tests.support.forms import submit_form
 
 pytestmark = pytest.mark.django_db
 

@@ -11,7 +11,7 @@ from django.utils import timezone
 from django_pgqueue.admin import JobAdmin
 from django_pgqueue.models import Job, JobQuerySet, querysets
 from django_pgqueue.models.finding import table
-from tests.support.admin_pages import history, messages_of, run_action
+from tests.support.admin.pages import history, messages_of, run_action
 from tests.support.app.action_tasks import latest, step, unique, variadic
 from tests.support.helpers import all_by_id
 

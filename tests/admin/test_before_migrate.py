@@ -3,10 +3,10 @@
 import pytest
 from django.db import ProgrammingError, connections
 
-from tests.support.admin_pages import LIST, OVERVIEW, text_of
+from tests.support.admin.pages import LIST, OVERVIEW, text_of
+from tests.support.features.limits import TWO
 from tests.support.helpers import run_sql
 from tests.support.jobs import enqueue
-from tests.support.limits import TWO
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("in_english")]
 

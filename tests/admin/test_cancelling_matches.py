@@ -4,7 +4,7 @@ import pytest
 from django.contrib import admin as django_admin
 
 from django_pgqueue.models import Job
-from tests.support.admin_pages import LIST
+from tests.support.admin.pages import LIST
 from tests.support.app import mail_tasks
 
 pytestmark = pytest.mark.django_db

@@ -5,10 +5,10 @@ import pytest
 from django_pgqueue.admin import JobAdmin, actions
 from django_pgqueue.admin.action_labels import ACTIONS
 from django_pgqueue.models import Job, querysets
-from tests.support.admin_pages import history, rows_of, run_action, text_of
-from tests.support.forms import submit_form
+from tests.support.admin.forms import submit_form
+from tests.support.admin.pages import history, rows_of, run_action, text_of
+from tests.support.database.rows import HOUR, ago, from_now
 from tests.support.jobs import make_job
-from tests.support.rows import HOUR, ago, from_now
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("in_english")]
 

@@ -9,12 +9,12 @@ from hypothesis import HealthCheck, Phase, settings
 from hypothesis.stateful import invariant, run_state_machine_as_test
 
 from django_pgqueue.models.statuses import STATES, in_any, index_ranges
-from tests.support.admin_pages import LIST, shown_ids, text_of
-from tests.support.keys_machine import (
+from tests.support.admin.pages import LIST, shown_ids, text_of
+from tests.support.features.keys_machine import (
     ALIAS,
     KeysMachine,
 )
-from tests.support.keys_machine import connection as connection
+from tests.support.features.keys_machine import connection as connection
 
 pytestmark = [pytest.mark.system, pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("in_english")]
 

@@ -10,7 +10,7 @@ from django.utils import timezone
 
 from django_pgqueue.models import Job
 from django_pgqueue.problems import find_problems
-from tests.support.admin_pages import messages_of, run_action
+from tests.support.admin.pages import messages_of, run_action
 from tests.support.jobs import make_attempt, make_job
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("in_english")]

@@ -13,10 +13,10 @@ from django_pgqueue.admin.effects import OutcomeForm
 from django_pgqueue.db.effects import Execution, begin
 from django_pgqueue.models import Effect, Job
 from django_pgqueue.models.effects import record_outcome
-from tests.support import admin_pages
-from tests.support.admin_pages import messages_of, text_of
-from tests.support.effects import Gateway, run_attempt, run_next_attempt
-from tests.support.forms import submit_form
+from tests.support.admin import pages as admin_pages
+from tests.support.admin.forms import submit_form
+from tests.support.admin.pages import messages_of, text_of
+from tests.support.features.effects import Gateway, run_attempt, run_next_attempt
 from tests.support.helpers import row
 from tests.support.jobs import NOON, make_job
 

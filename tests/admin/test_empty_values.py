@@ -5,10 +5,10 @@ from django.db import connection
 
 from django_pgqueue.db.controls import paused_queues
 from django_pgqueue.models import Effect, Job, Pause, Schedule, Worker
-from tests.support.admin_pages import OVERVIEW, text_of, without_tags
+from tests.support.admin.pages import OVERVIEW, text_of, without_tags
+from tests.support.features.monitoring import make_worker
+from tests.support.features.schedules import make_schedule
 from tests.support.jobs import make_job
-from tests.support.monitoring import make_worker
-from tests.support.schedules import make_schedule
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("in_english")]
 

@@ -3,11 +3,11 @@
 import pytest
 
 from django_pgqueue.models import Effect, Job, Pause, Schedule, Worker
-from tests.support.admin_pages import LIST, OVERVIEW, text_of
-from tests.support.forms import submit_form
+from tests.support.admin.forms import submit_form
+from tests.support.admin.pages import LIST, OVERVIEW, text_of
+from tests.support.features.monitoring import make_worker
+from tests.support.features.schedules import make_schedule
 from tests.support.jobs import make_job
-from tests.support.monitoring import make_worker
-from tests.support.schedules import make_schedule
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("in_english")]
 

@@ -7,7 +7,7 @@ import pytest
 from django_pgqueue.admin import filters
 from django_pgqueue.models import Job
 from django_pgqueue.models.finding import table
-from tests.support.admin_pages import LIST, run_action, shown_ids, text_of
+from tests.support.admin.pages import LIST, run_action, shown_ids, text_of
 from tests.support.helpers import backend
 from tests.support.jobs import NOON, make_job
 

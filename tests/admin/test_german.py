@@ -10,7 +10,7 @@ from django.utils.translation.template import templatize
 
 import django_pgqueue
 from django_pgqueue.models import Job
-from tests.support.admin_pages import LIST, actions_of, messages_of, page_of, run_action, text_of
+from tests.support.admin.pages import LIST, actions_of, messages_of, page_of, run_action, text_of
 from tests.support.jobs import make_attempt, make_job, make_jobs
 
 ROOT = Path(django_pgqueue.__file__).parent

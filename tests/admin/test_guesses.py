@@ -13,7 +13,7 @@ from django.utils import timezone
 from django_pgqueue.admin import JobAdmin
 from django_pgqueue.models import Effect, Job, Pause, Schedule, Worker
 from django_pgqueue.models.finding import table
-from tests.support.admin_pages import LIST, OVERVIEW, shown_ids, text_of
+from tests.support.admin.pages import LIST, OVERVIEW, shown_ids, text_of
 from tests.support.app import action_tasks
 from tests.support.jobs import make_attempt, make_job, make_jobs
 

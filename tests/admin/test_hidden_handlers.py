@@ -11,7 +11,7 @@ from django_pgqueue.admin.hidden_handlers import without_hidden_handlers
 from django_pgqueue.models import Job
 from django_pgqueue.models.finding.table import SLICE_ROWS
 from django_pgqueue.testing import run_jobs
-from tests.support.admin_pages import LIST, OVERVIEW, page_of, run_action, shown_ids, text_of
+from tests.support.admin.pages import LIST, OVERVIEW, page_of, run_action, shown_ids, text_of
 from tests.support.app.models import Mark
 from tests.support.app.secret_tasks import BROKEN, report, sync
 from tests.support.helpers import run_sql

@@ -12,11 +12,11 @@ from django.utils import timezone
 from django_pgqueue.admin import JobAdmin
 from django_pgqueue.models import Job
 from django_pgqueue.overrides import list_overrides, override_limit
-from tests.support.admin_pages import LIST, OVERVIEW, page_of, text_of
+from tests.support.admin.pages import LIST, OVERVIEW, page_of, text_of
 from tests.support.app import admin_tasks
+from tests.support.features.monitoring import make_worker
 from tests.support.helpers import run_sql
 from tests.support.jobs import make_attempt, make_job
-from tests.support.monitoring import make_worker
 
 pytestmark = [pytest.mark.system, pytest.mark.django_db, pytest.mark.usefixtures("in_english")]
 

@@ -16,7 +16,7 @@ from django_pgqueue.models import Job
 from django_pgqueue.models.calls import PREVIEW_BYTES, call_of
 from django_pgqueue.models.search import Search
 from django_pgqueue.testing import run_jobs
-from tests.support.admin_pages import LIST, page_of, shown_ids, text_of
+from tests.support.admin.pages import LIST, page_of, shown_ids, text_of
 from tests.support.app import decorated_tasks
 from tests.support.app.models import Mark
 from tests.support.app.secret_tasks import BROKEN, sync

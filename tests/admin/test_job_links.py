@@ -11,12 +11,12 @@ from django.urls import path
 from django_pgqueue import once
 from django_pgqueue.admin import EffectAdmin, WorkerAdmin, register_all
 from django_pgqueue.models import Effect, Job, Worker
-from tests.support.admin_pages import OVERVIEW, facts_of, page_of, rows_of, text_of
-from tests.support.effects import Gateway, run_attempt, run_next_attempt
-from tests.support.forms import submit_form
+from tests.support.admin.forms import submit_form
+from tests.support.admin.pages import OVERVIEW, facts_of, page_of, rows_of, text_of
+from tests.support.features.effects import Gateway, run_attempt, run_next_attempt
+from tests.support.features.monitoring import make_worker
 from tests.support.helpers import second_connection, sql
 from tests.support.jobs import make_attempt, make_job
-from tests.support.monitoring import make_worker
 
 NAME = "web-1:7064:b4b191d5"
 OWNER = f"{NAME}:7177:19a9bb6f/1"

@@ -10,9 +10,9 @@ from django.core.management import CommandError
 
 from django_pgqueue.core.misfits import misfit
 from django_pgqueue.models import Job, Schedule
-from tests.support.admin_pages import LIST, OVERVIEW, messages_of
+from tests.support.admin.forms import submit_form
+from tests.support.admin.pages import LIST, OVERVIEW, messages_of
 from tests.support.app.edit_tasks import invoice, pay
-from tests.support.forms import submit_form
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("in_english")]
 

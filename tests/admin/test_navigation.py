@@ -11,7 +11,7 @@ from django.urls import path
 
 from django_pgqueue.admin import JobAdmin, WorkerAdmin, navigation, register_all
 from django_pgqueue.models import Effect, Job, JobAttempt, Pause, Schedule, Worker
-from tests.support.admin_pages import LIST, OVERVIEW, text_of, without_tags
+from tests.support.admin.pages import LIST, OVERVIEW, text_of, without_tags
 from tests.support.jobs import make_job
 
 from .conftest import MAIN_PAGES

@@ -3,7 +3,7 @@
 import pytest
 
 from django_pgqueue.models import Job
-from tests.support.admin_pages import page_actions
+from tests.support.admin.pages import page_actions
 from tests.support.app import mail_tasks
 
 pytestmark = pytest.mark.django_db

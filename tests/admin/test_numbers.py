@@ -8,7 +8,7 @@ from django.utils import timezone
 
 from django_pgqueue.admin import JobAdmin, WorkerAdmin
 from django_pgqueue.models import Effect, Pause, ScheduleProgress
-from tests.support.admin_pages import (
+from tests.support.admin.pages import (
     LIST,
     OVERVIEW,
     numbers_of,
@@ -20,9 +20,9 @@ from tests.support.admin_pages import (
     text_of,
 )
 from tests.support.app import admin_tasks
+from tests.support.features.monitoring import make_worker
+from tests.support.features.schedules import make_schedule
 from tests.support.jobs import make_attempt, make_job
-from tests.support.monitoring import make_worker
-from tests.support.schedules import make_schedule
 
 from .conftest import MAIN_PAGES
 

@@ -10,9 +10,9 @@ from django.db.models import Count
 from django_pgqueue.admin import JobAdmin, changelist
 from django_pgqueue.models import Job
 from django_pgqueue.models.finding import table
-from tests.support.admin_pages import LIST, messages_of, run_action, shown_ids, text_of
+from tests.support.admin.forms import submit_form
+from tests.support.admin.pages import LIST, messages_of, run_action, shown_ids, text_of
 from tests.support.app.tasks import nothing
-from tests.support.forms import submit_form
 from tests.support.jobs import NOON, make_attempt, make_job, make_jobs
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("in_english")]

@@ -15,15 +15,15 @@ from django_pgqueue.db.controls import paused_queues, paused_tasks
 from django_pgqueue.db.monitoring import backlog
 from django_pgqueue.models import Job, Worker
 from django_pgqueue.overrides import override_limit
-from tests.support import incident
-from tests.support.admin_pages import OVERVIEW, page_of, text_of, without_tags
+from tests.support.admin import incident
+from tests.support.admin.incident import fail
+from tests.support.admin.pages import OVERVIEW, page_of, text_of, without_tags
 from tests.support.app import admin_tasks
 from tests.support.app.paused_tasks import rationed
+from tests.support.features.limits import ONE
+from tests.support.features.monitoring import make_worker, problems
 from tests.support.helpers import run_sql
-from tests.support.incident import fail
 from tests.support.jobs import make_attempt, make_job, member
-from tests.support.limits import ONE
-from tests.support.monitoring import make_worker, problems
 
 pytestmark = [pytest.mark.system, pytest.mark.django_db, pytest.mark.usefixtures("in_english")]
 

@@ -9,7 +9,7 @@ from django.utils import timezone
 
 from django_pgqueue.admin import JobAdmin
 from django_pgqueue.models import Job
-from tests.support.admin_pages import LIST, OVERVIEW, shown_ids, text_of
+from tests.support.admin.pages import LIST, OVERVIEW, shown_ids, text_of
 from tests.support.jobs import make_attempt, make_job
 
 pytestmark = [pytest.mark.system, pytest.mark.django_db, pytest.mark.usefixtures("in_english")]

@@ -8,7 +8,7 @@ from django.utils import timezone
 
 from django_pgqueue.models import Job, TaskPause
 from django_pgqueue.overrides import list_overrides
-from tests.support.admin_pages import LIST, messages_of, run_action, text_of
+from tests.support.admin.pages import LIST, messages_of, run_action, text_of
 from tests.support.app.tasks import add
 from tests.support.jobs import make_job, make_jobs
 

@@ -9,8 +9,8 @@ from django_pgqueue.core.parsing import parse_queue_names
 from django_pgqueue.core.queue_lists import shown_queues
 from django_pgqueue.core.queues import Queues
 from django_pgqueue.models import Worker
-from tests.support.admin_pages import OVERVIEW, text_of
-from tests.support.monitoring import make_worker
+from tests.support.admin.pages import OVERVIEW, text_of
+from tests.support.features.monitoring import make_worker
 
 
 @pytest.mark.parametrize(

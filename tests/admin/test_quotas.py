@@ -13,7 +13,7 @@ from django_pgqueue.admin.job_pages.quotas import SHOWN_QUOTAS
 from django_pgqueue.db import quotas
 from django_pgqueue.db.base import fetch
 from django_pgqueue.models import QuotaState
-from tests.support.rows import ago
+from tests.support.database.rows import ago
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("in_english")]
 

@@ -13,7 +13,8 @@ from django.contrib.messages import get_messages
 from django_pgqueue.admin import ScheduleAdmin
 from django_pgqueue.models import Job, Schedule, ScheduleProgress
 from django_pgqueue.testing import assert_enqueued, run_jobs
-from tests.support.admin_pages import OVERVIEW, messages_of, text_of
+from tests.support.admin.forms import submit_form
+from tests.support.admin.pages import OVERVIEW, messages_of, text_of
 from tests.support.app.admin_tasks import log_in
 from tests.support.app.edit_tasks import (
     apologize,
@@ -23,9 +24,8 @@ from tests.support.app.edit_tasks import (
     report_quickly,
     report_texts,
 )
-from tests.support.forms import submit_form
+from tests.support.features.schedules import make_schedule
 from tests.support.jobs import NOON, make_job
-from tests.support.schedules import make_schedule
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("in_english")]
 

@@ -11,11 +11,11 @@ from django_pgqueue.core.masking import MASK, Masker, unmask
 from django_pgqueue.models import Effect, Job, Schedule
 from django_pgqueue.models.calls import Call, call_of
 from django_pgqueue.testing import run_jobs
-from tests.support.admin_pages import LIST, OVERVIEW, page_of, shown_ids, text_of
+from tests.support.admin.forms import submit_form
+from tests.support.admin.pages import LIST, OVERVIEW, page_of, shown_ids, text_of
+from tests.support.admin.secret_copies import COPIES, INVITATION
 from tests.support.app.admin_tasks import charge_card, greet, log_in, store_diagnosis
-from tests.support.forms import submit_form
 from tests.support.jobs import make_job
-from tests.support.secret_copies import COPIES, INVITATION
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("in_english")]
 

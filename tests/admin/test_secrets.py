@@ -13,11 +13,11 @@ from django.utils import timezone
 
 from django_pgqueue.management.commands.pgqueue import Command
 from django_pgqueue.models import Effect, Job, ScheduleProgress, Worker
-from tests.support.admin_pages import LIST, run_action, shown_ids, text_of
+from tests.support.admin.pages import LIST, run_action, shown_ids, text_of
 from tests.support.app import admin_tasks
+from tests.support.features.schedules import make_schedule
 from tests.support.helpers import run_sql
 from tests.support.jobs import make_attempt, make_job
-from tests.support.schedules import make_schedule
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("in_english")]
 
@@ -151,7 +151,7 @@ def test_no_command_shows_a_secret(planted, pgqueue):
 
         assert output and not LEAK.search(output), (call, output)
     [subparsers] = Command().create_parser("", "pgqueue")._subparsers._group_actions
-    assert set(subparsers.choices) - {call[0] for call in calls} == {"run", "stack"}  # see tests/commands/test_run.py
+    assert set(subparsers.choices) - {call[0] for call in calls} == {"run", "stack"}  # see tests/management/test_run.py
     assert SECRET in pgqueue("show", failed, "--json") and SECRET in pgqueue("effects", "--json")
 
 

@@ -8,7 +8,7 @@ from django_pgqueue.core.outcomes import Snoozed
 from django_pgqueue.db.finalize import finalize
 from django_pgqueue.models import Job
 from django_pgqueue.testing import advance_time, run_jobs
-from tests.support.admin_pages import LIST, page_of
+from tests.support.admin.pages import LIST, page_of
 from tests.support.app.handler_tasks import REPAIRED, await_export, renew_token
 from tests.support.app.models import Mark
 from tests.support.helpers import claim_one

@@ -5,7 +5,7 @@ from html import unescape
 
 import pytest
 
-from tests.support.admin_pages import LIST, shown_ids, text_of
+from tests.support.admin.pages import LIST, shown_ids, text_of
 from tests.support.jobs import make_job
 
 pytestmark = pytest.mark.django_db

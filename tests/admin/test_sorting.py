@@ -5,9 +5,9 @@ import pytest
 from django_pgqueue.admin import JobAdmin
 from django_pgqueue.admin.changelist import CappedPaginator
 from django_pgqueue.models import Job
-from tests.support.admin_pages import LIST, run_action, shown_ids, text_of
+from tests.support.admin.pages import LIST, run_action, shown_ids, text_of
+from tests.support.database.rows import HOUR, ago, from_now
 from tests.support.jobs import make_job
-from tests.support.rows import HOUR, ago, from_now
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("in_english")]
 

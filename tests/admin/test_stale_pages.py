@@ -8,8 +8,8 @@ from django_pgqueue.admin import changelist
 from django_pgqueue.db.controls import paused_queues, paused_tasks
 from django_pgqueue.models import Job, Pause, QuotaState, TaskPause
 from django_pgqueue.overrides import list_overrides, override_limit
-from tests.support.admin_pages import LIST, OVERVIEW, history, messages_of, run_action, text_of
-from tests.support.forms import submit_form
+from tests.support.admin.forms import submit_form
+from tests.support.admin.pages import LIST, OVERVIEW, history, messages_of, run_action, text_of
 from tests.support.helpers import run_sql
 from tests.support.jobs import TASK_PATH, make_jobs, primary_keys
 

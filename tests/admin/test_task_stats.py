@@ -14,10 +14,10 @@ from django.utils import timezone
 from django_pgqueue.admin.job_pages import task_stats
 from django_pgqueue.core.counters import OTHERS, TaskCounters
 from django_pgqueue.models import Figures
-from tests.support.admin_pages import LIST, shown_ids, task_rows, text_of, without_tags
+from tests.support.admin.pages import LIST, shown_ids, task_rows, text_of, without_tags
+from tests.support.features.monitoring import append, fail
 from tests.support.helpers import second_connection, sql
 from tests.support.jobs import make_job
-from tests.support.monitoring import append, fail
 
 TASKS = f"{LIST}tasks/"
 

@@ -9,11 +9,11 @@ from django_pgqueue import views
 from django_pgqueue.admin import JobAdmin
 from django_pgqueue.models import Effect, Job, Schedule
 from django_pgqueue.models.tables import queue_models
-from tests.support.admin_pages import page_of, run_action, text_of
+from tests.support.admin.forms import submit_form
+from tests.support.admin.pages import page_of, run_action, text_of
 from tests.support.app.tenant_tasks import receipt, report
-from tests.support.forms import submit_form
 from tests.support.jobs import make_job
-from tests.support.tenants import project_with_tenants, schema_context
+from tests.support.projects.tenants import project_with_tenants, schema_context
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("in_english")]
 

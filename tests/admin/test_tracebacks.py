@@ -7,7 +7,7 @@ import pytest
 
 from django_pgqueue.admin.rendering import tracebacks
 from django_pgqueue.core.locations import is_project_file
-from tests.support.admin_pages import page_of, text_of
+from tests.support.admin.pages import page_of, text_of
 from tests.support.jobs import make_attempt, make_job
 
 TRACEBACK = """\

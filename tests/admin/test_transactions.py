@@ -10,7 +10,7 @@ from django.urls import path
 from django_pgqueue.admin import JobAdmin, register_all
 from django_pgqueue.admin.transactions import is_own_action
 from django_pgqueue.models import Job
-from tests.support.admin_pages import LIST
+from tests.support.admin.pages import LIST
 from tests.support.jobs import make_job
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])

@@ -11,7 +11,7 @@ from django.tasks.base import Task as DjangoTask
 
 from django_pgqueue import Quota, aonce, once
 from tests.support.app.tasks import add
-from tests.support.documents import ROOT
+from tests.support.repository.documents import ROOT
 
 pytestmark = pytest.mark.django_db
 

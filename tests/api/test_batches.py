@@ -13,14 +13,14 @@ from django_pgqueue.execution import results
 from django_pgqueue.execution.results import DependencyResults
 from django_pgqueue.models import Job, Status
 from django_pgqueue.testing import run_jobs
-from tests.support.admin_pages import LIST, page_of, run_action, text_of
+from tests.support.admin.forms import submit_form
+from tests.support.admin.pages import LIST, page_of, run_action, text_of
 from tests.support.app.option_tasks import acollect, collect
 from tests.support.app.tasks import add, nothing
 from tests.support.app.tenant_tasks import report
-from tests.support.forms import submit_form
+from tests.support.database.rows import HOUR, ago
 from tests.support.jobs import make_job
-from tests.support.rows import HOUR, ago
-from tests.support.tenants import project_with_tenants, schema_context
+from tests.support.projects.tenants import project_with_tenants, schema_context
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("in_english")]
 

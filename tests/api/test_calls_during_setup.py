@@ -6,7 +6,7 @@ import pytest
 from django.db import connection
 
 from django_pgqueue.models import Job
-from tests.support.projects import Project, new_database, server_environment, write_celery_site
+from tests.support.projects.project import Project, new_database, server_environment, write_celery_site
 
 pytestmark = [pytest.mark.system, pytest.mark.django_db(transaction=True)]
 

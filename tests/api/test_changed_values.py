@@ -12,7 +12,7 @@ from django.utils.safestring import SafeString
 
 from django_pgqueue.testing import run_jobs
 from tests.support.app.tasks import describe_value
-from tests.support.documents import DOCS, section
+from tests.support.repository.documents import DOCS, section
 
 pytestmark = pytest.mark.django_db
 

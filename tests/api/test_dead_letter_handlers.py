@@ -15,10 +15,11 @@ from django_pgqueue.execution import attempt
 from django_pgqueue.models import DeferredCall, Effect, Job, Schedule
 from django_pgqueue.tasks import InvalidTaskOption
 from django_pgqueue.testing import advance_time, run_jobs
-from tests.support.admin_pages import facts_of, page_of, shown_ids, text_of
+from tests.support.admin.pages import facts_of, page_of, shown_ids, text_of
 from tests.support.app import handler_tasks, tasks
 from tests.support.app.handler_tasks import REPAIRED, deliver, handle, refund_atomically, work
 from tests.support.app.models import Mark
+from tests.support.features.monitoring import findings, problems
 from tests.support.helpers import (
     InThread,
     claim_one,
@@ -30,7 +31,6 @@ from tests.support.helpers import (
     wait_for_waiter,
 )
 from tests.support.jobs import enqueue, make_job
-from tests.support.monitoring import findings, problems
 
 pytestmark = pytest.mark.django_db
 

@@ -9,7 +9,7 @@ from django_pgqueue import task
 from django_pgqueue.models import Job
 from django_pgqueue.monitoring.doctor import examine_tasks
 from django_pgqueue.testing import run_jobs
-from tests.support.admin_pages import LIST, messages_of
+from tests.support.admin.pages import LIST, messages_of
 from tests.support.app import decorated_tasks as tasks
 
 pytestmark = pytest.mark.django_db

@@ -9,8 +9,8 @@ from django.db import ProgrammingError, transaction
 from django_pgqueue.models import Effect, Job
 from tests.support.app.models import Mark
 from tests.support.app.tasks import nothing
-from tests.support.documents import DOCS, blocks
 from tests.support.helpers import job_ids, run_sql
+from tests.support.repository.documents import DOCS, blocks
 
 pytestmark = pytest.mark.django_db
 

@@ -15,6 +15,7 @@ from django_pgqueue.models import Job
 from django_pgqueue.testing import run_jobs
 from tests.support.app.models import Mark
 from tests.support.app.tasks import add, nothing, send_one_receipt, update_search
+from tests.support.features.limits import admit, finish_job, run_next
 from tests.support.helpers import (
     InThread,
     claim_one,
@@ -26,7 +27,6 @@ from tests.support.helpers import (
     sql,
     wait_for_waiter,
 )
-from tests.support.limits import admit, finish_job, run_next
 
 replacing = send_one_receipt.using(if_exists="replace")
 

@@ -11,8 +11,8 @@ from django_pgqueue import Context, exceptions, task
 from django_pgqueue.core.errors import get_class_path
 from django_pgqueue.models import Job, JobQuerySet, Status, Worker
 from tests.support.app import tasks
-from tests.support.documents import ROOT
 from tests.support.jobs import make_job
+from tests.support.repository.documents import ROOT
 
 BULK_ACTIONS = [
     pytest.param(model, name, id=f"{model.__name__}.{name}")

@@ -8,11 +8,11 @@ from django_pgqueue.models import Job, Schedule
 from django_pgqueue.problems import find_problems
 from django_pgqueue.testing import run_jobs
 from tests.support.app.tasks import add
-from tests.support.documents import ROOT
+from tests.support.features.schedules import make_schedule
 from tests.support.helpers import backend, database_alias
 from tests.support.jobs import enqueue
-from tests.support.projects import Project
-from tests.support.schedules import make_schedule
+from tests.support.projects.project import Project
+from tests.support.repository.documents import ROOT
 
 
 class ReplicaRouter:

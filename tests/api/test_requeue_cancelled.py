@@ -5,10 +5,10 @@ from django.db.models import Q
 
 from django_pgqueue.models import Job
 from django_pgqueue.testing import advance_time, run_jobs
-from tests.support.admin_pages import LIST, run_action, text_of
+from tests.support.admin.forms import submit_form
+from tests.support.admin.pages import LIST, run_action, text_of
 from tests.support.app.action_tasks import step
 from tests.support.app.tasks import nothing
-from tests.support.forms import submit_form
 from tests.support.jobs import make_job
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("in_english")]

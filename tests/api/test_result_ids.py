@@ -14,9 +14,9 @@ from django_pgqueue.models import Job, JobAttempt, Schedule
 from django_pgqueue.testing import advance_time, run_jobs
 from tests.support.app.result_tasks import export, sync
 from tests.support.app.tasks import import_orders, report
+from tests.support.features.limits import finish_job
 from tests.support.helpers import claim_one, run_sql
 from tests.support.jobs import make_job
-from tests.support.limits import finish_job
 
 pytestmark = pytest.mark.django_db
 

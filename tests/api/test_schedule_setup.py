@@ -7,12 +7,12 @@ from django.core.management import CommandError
 
 from django_pgqueue.models import Job, Schedule, ScheduleProgress
 from django_pgqueue.testing import run_jobs
-from tests.support.admin_pages import OVERVIEW, messages_of, text_of
+from tests.support.admin.pages import OVERVIEW, messages_of, text_of
 from tests.support.app.keyed_tasks import ordered
-from tests.support.documents import DOCS, blocks
-from tests.support.monitoring import problems
-from tests.support.rows import ago
-from tests.support.schedules import RARELY, RARELY_SECONDS, SchedulingWorker, make_schedule, make_tick
+from tests.support.database.rows import ago
+from tests.support.features.monitoring import problems
+from tests.support.features.schedules import RARELY, RARELY_SECONDS, SchedulingWorker, make_schedule, make_tick
+from tests.support.repository.documents import DOCS, blocks
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("in_english")]
 

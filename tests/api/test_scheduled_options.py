@@ -17,9 +17,9 @@ from django_pgqueue.testing import run_jobs
 from tests.support.app.lane_tasks import in_order
 from tests.support.app.schedule_tasks import bill, keyed, wait
 from tests.support.app.tasks import add, django_task, nothing
+from tests.support.features.limits import admit
+from tests.support.features.schedules import SchedulingWorker, definition, make_schedule, make_tick, progress
 from tests.support.helpers import backend
-from tests.support.limits import admit
-from tests.support.schedules import SchedulingWorker, definition, make_schedule, make_tick, progress
 
 ACCOUNT = UUID(int=7)
 ARGS = [ACCOUNT, Decimal("9.90")]

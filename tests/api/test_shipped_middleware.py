@@ -16,8 +16,8 @@ from django_pgqueue.signals import worker_process_started
 from django_pgqueue.testing import run_jobs
 from django_pgqueue.worker.slots.job import InFlightJob
 from tests.support.app import tasks
-from tests.support.documents import DOCS, blocks
 from tests.support.helpers import SHIPPED_MIDDLEWARE, backend, claim_one, wait_until
+from tests.support.repository.documents import DOCS, blocks
 
 SUMMER = datetime(2030, 7, 1, 12, tzinfo=UTC)
 DEFAULTS, GERMAN = ["Monday", "12:00"], ["Montag", "14:00"]

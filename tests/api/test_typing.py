@@ -18,7 +18,7 @@ import pytest
 from django.contrib.admin import ModelAdmin
 
 from django_pgqueue import JobResult, Task
-from tests.support.documents import DOCS, ROOT
+from tests.support.repository.documents import DOCS, ROOT
 
 SAMPLES = sorted(Path(__file__).parent.glob("typing_*.py"))
 EXPECTED = {

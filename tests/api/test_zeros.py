@@ -26,10 +26,10 @@ from django_pgqueue.management.commands import pgqueue_health, runworker
 from django_pgqueue.models import Effect, Job, Schedule
 from django_pgqueue.models.querysets import JobQuerySet
 from django_pgqueue.overrides import list_overrides, override_limit
-from tests.support.admin_pages import LIST, OVERVIEW
+from tests.support.admin.pages import LIST, OVERVIEW
 from tests.support.app.override_tasks import urgent
-from tests.support.commands import parser_of, subcommand_parsers
 from tests.support.jobs import make_job
+from tests.support.repository.commands import parser_of, subcommand_parsers
 
 pytestmark = pytest.mark.django_db
 

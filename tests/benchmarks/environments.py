@@ -13,7 +13,7 @@ import venv
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from tests.support.releases import extract_package
+from tests.support.projects.releases import extract_package
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 

@@ -11,7 +11,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from tests.support.process_groups import signal_group
+from tests.support.workers.process_groups import signal_group
 
 from .environments import ROOT
 

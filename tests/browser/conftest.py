@@ -100,7 +100,7 @@ def shop(monkeypatch, request):
     """The jobs of `shop_jobs`, whose tasks appear to be in ``shop.tasks``."""
     from django_pgqueue import registry
     from django_pgqueue.models import calls
-    from tests.support.shop_jobs import TASKS, make_shop_jobs
+    from tests.support.admin.shop_jobs import TASKS, make_shop_jobs
 
     for path, task in TASKS.items():
         monkeypatch.setitem(registry._found, path, task)

@@ -10,7 +10,7 @@ from django.contrib.admin import site
 
 from django_pgqueue.models import Job, Schedule
 from django_pgqueue.testing import run_jobs
-from tests.support.admin_pages import LIST
+from tests.support.admin.pages import LIST
 from tests.support.app import tasks
 from tests.support.app.annotated_tasks import invoice
 

@@ -6,7 +6,7 @@ from datetime import timedelta
 import pytest
 
 from django_pgqueue.models import Job
-from tests.support.admin_pages import LIST
+from tests.support.admin.pages import LIST
 from tests.support.jobs import build_job, make_failed_dependencies
 
 try:

@@ -2,11 +2,11 @@
 
 import pytest
 
-from tests.support.admin_pages import LIST
+from tests.support.admin.pages import LIST
 from tests.support.app.action_tasks import latest
+from tests.support.database.rows import HOUR, from_now
 from tests.support.helpers import row
 from tests.support.jobs import NOON, make_job
-from tests.support.rows import HOUR, from_now
 
 from .conftest import violations
 

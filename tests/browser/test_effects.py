@@ -3,8 +3,8 @@
 import pytest
 
 from django_pgqueue import once
-from tests.support.admin_pages import LIST
-from tests.support.effects import Gateway, run_attempt, run_next_attempt
+from tests.support.admin.pages import LIST
+from tests.support.features.effects import Gateway, run_attempt, run_next_attempt
 
 from .conftest import NARROW_AND_WIDE, check_page, violations
 

@@ -3,7 +3,7 @@
 import pytest
 
 from django_pgqueue.testing import run_jobs
-from tests.support.admin_pages import LIST
+from tests.support.admin.pages import LIST
 from tests.support.app.handler_tasks import await_export, work
 
 from .conftest import NARROW_AND_WIDE, check_page

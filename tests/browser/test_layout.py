@@ -6,11 +6,11 @@ import pytest
 from django.utils import timezone
 
 from tests.admin.conftest import MAIN_PAGES
-from tests.support import busy_site
-from tests.support.admin_pages import LIST, page_of
+from tests.support.admin import busy_site
+from tests.support.admin.pages import LIST, page_of
+from tests.support.features.monitoring import append, make_worker
+from tests.support.features.schedules import make_schedule
 from tests.support.jobs import make_attempt, make_job, make_jobs
-from tests.support.monitoring import append, make_worker
-from tests.support.schedules import make_schedule
 
 # The parts of a name are separate text nodes, and one that is broken has a rectangle on each line.
 BROKEN_WORDS = """

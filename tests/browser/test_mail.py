@@ -4,9 +4,9 @@ import pytest
 from django.core import mail
 
 from django_pgqueue.testing import run_jobs
-from tests.mail.conftest import _allow_old_settings, _mail_app, _new_process, smtp  # noqa: F401
-from tests.mail.helpers import ADA, GONE, GREY, LINK, TOKEN, mail_jobs, readers, retry_now, statuses
-from tests.support.admin_pages import LIST, OVERVIEW, page_of
+from tests.contrib.mail.conftest import _allow_old_settings, _mail_app, _new_process, smtp  # noqa: F401
+from tests.contrib.mail.helpers import ADA, GONE, GREY, LINK, TOKEN, mail_jobs, readers, retry_now, statuses
+from tests.support.admin.pages import LIST, OVERVIEW, page_of
 
 from .conftest import NARROW_AND_WIDE, check_page
 

@@ -4,9 +4,9 @@ import pytest
 
 from django_pgqueue.models import Job
 from django_pgqueue.overrides import list_overrides, override_limit
-from tests.support.admin_pages import LIST
+from tests.support.admin.pages import LIST
 from tests.support.app.override_tasks import sync
-from tests.support.workers import wait_for_status
+from tests.support.workers.processes import wait_for_status
 
 from .conftest import violations
 

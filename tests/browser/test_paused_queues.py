@@ -6,7 +6,7 @@ from django.db import connection
 from django_pgqueue.admin import PauseAdmin
 from django_pgqueue.db.controls import paused_queues
 from django_pgqueue.models import Pause
-from tests.support.admin_pages import OVERVIEW
+from tests.support.admin.pages import OVERVIEW
 
 from .conftest import NARROW_AND_WIDE, check_page
 

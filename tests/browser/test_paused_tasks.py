@@ -4,8 +4,8 @@ import pytest
 
 from django_pgqueue.models import TaskPause
 from tests.support.app.tasks import refuse_order
+from tests.support.features.monitoring import append
 from tests.support.jobs import make_job
-from tests.support.monitoring import append
 
 from .conftest import NARROW_AND_WIDE, check_page, violations
 

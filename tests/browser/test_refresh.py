@@ -5,7 +5,7 @@ from datetime import timedelta
 import pytest
 
 from django_pgqueue.models import Job
-from tests.support.admin_pages import LIST, page_of
+from tests.support.admin.pages import LIST, page_of
 from tests.support.helpers import wait_until
 from tests.support.jobs import NOON, make_attempt, make_job, make_jobs
 

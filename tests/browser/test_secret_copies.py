@@ -5,10 +5,10 @@ import pytest
 from django_pgqueue import once
 from django_pgqueue.models import Schedule
 from django_pgqueue.testing import run_jobs
-from tests.support.admin_pages import LIST, OVERVIEW
+from tests.support.admin.pages import LIST, OVERVIEW
+from tests.support.admin.secret_copies import COPIES
 from tests.support.app.admin_tasks import greet
-from tests.support.effects import run_attempt
-from tests.support.secret_copies import COPIES
+from tests.support.features.effects import run_attempt
 
 pytestmark = [pytest.mark.browser, pytest.mark.django_db(transaction=True)]
 

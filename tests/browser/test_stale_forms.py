@@ -6,12 +6,12 @@ from django.db import connection
 from django_pgqueue.db.controls import paused_queues, paused_tasks
 from django_pgqueue.models import Job, Pause, Schedule, TaskPause, Worker
 from django_pgqueue.overrides import list_overrides, override_limit
-from tests.support.admin_pages import LIST, OVERVIEW
+from tests.support.admin.pages import LIST, OVERVIEW
 from tests.support.app.override_tasks import sync
 from tests.support.app.tasks import add
+from tests.support.features.monitoring import make_worker
+from tests.support.features.schedules import make_schedule
 from tests.support.jobs import TASK_PATH, make_job
-from tests.support.monitoring import make_worker
-from tests.support.schedules import make_schedule
 
 from .conftest import NARROW_AND_WIDE, check_page, violations
 

@@ -17,14 +17,14 @@ from django.utils import timezone
 from django_pgqueue.models import Effect, Job, Pause, Schedule, Worker
 from tests.admin.conftest import MAIN_PAGES
 from tests.chaos.server import free_port
-from tests.support import incident
-from tests.support.admin_pages import LIST, page_of
-from tests.support.documents import ROOT
+from tests.support.admin import incident
+from tests.support.admin.pages import LIST, page_of
+from tests.support.features.schedules import SchedulingWorker
 from tests.support.helpers import wait_until
 from tests.support.jobs import make_job
-from tests.support.packages import programs_with
-from tests.support.projects import Project, server_environment
-from tests.support.schedules import SchedulingWorker
+from tests.support.projects.packages import programs_with
+from tests.support.projects.project import Project, server_environment
+from tests.support.repository.documents import ROOT
 
 PACKAGES = ("django-unfold", "django-jazzmin", "django-grappelli", "djangocms-admin-style", "django-daisy")
 APP = "/admin/django_pgqueue/"

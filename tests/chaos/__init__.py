@@ -11,7 +11,7 @@ The exit code is 0 only if:
 
 - no job was lost or left unfinished,
 - no job started before its dependencies had finished,
-- no blocked job missed its admission check (see tests.support.liveness),
+- no blocked job missed its admission check (see tests.support.workers.liveness),
 - no handler or job from SQL exceeded its task's max_running or rate_limit,
 - no rolled-back job had an effect,
 - no claim ran twice and no exactly-once effect was repeated, and

@@ -15,7 +15,7 @@ from contextlib import suppress
 from itertools import cycle
 from pathlib import Path
 
-from tests.support.probes import free_port
+from tests.support.workers.probes import free_port
 
 GRACE_SECONDS = 4.0
 FLAGS = ("--processes", "2", "--concurrency", "4", "--grace", str(GRACE_SECONDS), "--max-jobs", "500")

@@ -15,7 +15,7 @@ DATABASES = {
     }
 }
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
-INSTALLED_APPS = ["django_pgqueue", "tests.chaos", "tests.support.liveness.WithoutRepair"]
+INSTALLED_APPS = ["django_pgqueue", "tests.chaos", "tests.support.workers.liveness.WithoutRepair"]
 LOGGING = {
     "version": 1,
     "disable_existing_loggers": False,

@@ -19,10 +19,10 @@ from django.utils import timezone
 from django_pgqueue.exceptions import JobKeyHeld
 from django_pgqueue.models import Job, JobAttempt, Schedule, TaskPause
 from django_pgqueue.models.pauses import unacknowledged_workers
-from tests.support.admin_pages import LIST, OVERVIEW, page_of, text_of, without_tags
+from tests.support.admin.pages import LIST, OVERVIEW, page_of, text_of, without_tags
 from tests.support.app.models import Mark
 from tests.support.helpers import run_sql, wait_until
-from tests.support.tenants import schema_context
+from tests.support.projects.tenants import schema_context
 
 from . import journal
 from .cells import pgqueue

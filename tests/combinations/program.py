@@ -10,7 +10,7 @@ from django.tasks.exceptions import InvalidTask
 
 from django_pgqueue.models import Job
 from tests.support.helpers import run_sql, wait_until
-from tests.support.workers import FreshWorker
+from tests.support.workers.processes import FreshWorker
 
 from . import journal, tasks
 from .columns import OTHER_QUEUE, TENANT

@@ -7,7 +7,7 @@ from django.tasks.exceptions import InvalidTask
 from django.views.decorators.debug import sensitive_variables
 
 from django_pgqueue import Fail, schedule, task
-from tests.support.schedules import RARELY
+from tests.support.features.schedules import RARELY
 
 from . import journal
 from .table import LABELS, cells_of

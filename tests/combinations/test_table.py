@@ -10,8 +10,8 @@ import pytest
 
 from django_pgqueue import task
 from tests.settings import database_url
-from tests.support.documents import ROOT
-from tests.support.projects import Project, new_database
+from tests.support.projects.project import Project, new_database
+from tests.support.repository.documents import ROOT
 
 from .columns import COLUMNS
 from .table import EXCEPTIONS, LABELS, OPTIONS_WITHOUT_COLUMN, Documented, Refused, cells_of

@@ -11,8 +11,8 @@ from django.db.models import F
 from django.db.models.functions import Now
 
 from django_pgqueue.models import DeferredCall, Job, LaneCall, Schedule, ScheduleProgress
+from tests.support.features.schedules import RARELY, make_tick
 from tests.support.helpers import run_sql, wait_until
-from tests.support.schedules import RARELY, make_tick
 
 from . import journal
 from .cells import TASKS_MODULE, pgqueue

@@ -14,7 +14,7 @@ from django_pgqueue.core.outcomes import ErrorRecord, Retried
 from django_pgqueue.worker.slots.interruption import SyncTaskCall
 from django_pgqueue.worker.slots.job import InFlightJob
 from tests.support.app import tasks
-from tests.support.errors import ERRORS, caused_by
+from tests.support.features.errors import ERRORS, caused_by
 from tests.support.helpers import claim_one, wait_until
 
 pytestmark = pytest.mark.django_db(transaction=True)

@@ -18,11 +18,11 @@ from django_pgqueue.db.base import PLANNER_SETTINGS_SQL
 from django_pgqueue.execution.results import DependencyResults
 from django_pgqueue.models import Job
 from django_pgqueue.models.statuses import index_scans
-from tests.support.admin_pages import LIST, page_of, run_action, text_of
+from tests.support.admin.forms import submit_form
+from tests.support.admin.pages import LIST, page_of, run_action, text_of
 from tests.support.app.tasks import add, nothing
-from tests.support.forms import submit_form
+from tests.support.database.reads import rows_read_by
 from tests.support.helpers import run_sql
-from tests.support.reads import rows_read_by
 
 pytestmark = [pytest.mark.slow, pytest.mark.django_db]
 

@@ -7,8 +7,8 @@ from django.db import ProgrammingError, connection, transaction
 
 from django_pgqueue.db.client.connection import Session
 from django_pgqueue.db.monitoring import commits
+from tests.support.database.roles import worker_role  # noqa: F401
 from tests.support.helpers import database_alias, run_sql, sql
-from tests.support.roles import worker_role  # noqa: F401
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

@@ -33,7 +33,7 @@ from tests.support.helpers import (
     worker_session,
 )
 from tests.support.jobs import enqueue, enqueue_jobs
-from tests.support.workers import barrier
+from tests.support.workers.processes import barrier
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

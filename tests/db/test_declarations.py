@@ -7,8 +7,8 @@ from django_pgqueue.db.declarations import declare, named_after_tasks, read_decl
 from django_pgqueue.db.workers import mark_stopped
 from django_pgqueue.models import Declaration, Schedule
 from tests.support.app.tasks import nothing
-from tests.support.monitoring import register_fake_worker
-from tests.support.rows import HOUR, ago, unchanged
+from tests.support.database.rows import HOUR, ago, unchanged
+from tests.support.features.monitoring import register_fake_worker
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

@@ -15,6 +15,8 @@ from django_pgqueue.models import DeferredCall, Job, LaneCall, querysets
 from django_pgqueue.testing import run_jobs
 from tests.support.app.model_tasks import price, put, put_later, receipt, step
 from tests.support.app.worker_tasks import mark_and_wait_for
+from tests.support.database.rows import HOUR, ago, locked, unchanged, update, without_triggers
+from tests.support.features.limits import ERROR, admit, finish_job, make_checks_due
 from tests.support.helpers import (
     InThread,
     backend,
@@ -28,9 +30,7 @@ from tests.support.helpers import (
     wait_for_waiter,
 )
 from tests.support.jobs import enqueue, insert
-from tests.support.limits import ERROR, admit, finish_job, make_checks_due
-from tests.support.rows import HOUR, ago, locked, unchanged, update, without_triggers
-from tests.support.workers import barrier, wait_for_mark
+from tests.support.workers.processes import barrier, wait_for_mark
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

@@ -20,9 +20,9 @@ from django_pgqueue.db.base import PLANNER_SETTINGS_SQL
 from django_pgqueue.models import Job
 from django_pgqueue.models.dependencies import dependencies_of, dependents_of, failed_dependencies_of
 from tests.support.app.tasks import nothing
+from tests.support.database.plans import fill
+from tests.support.database.rows import ago
 from tests.support.helpers import job_ids, run_sql
-from tests.support.plans import fill
-from tests.support.rows import ago
 
 pytestmark = [pytest.mark.system, pytest.mark.django_db]
 

@@ -8,9 +8,9 @@ from django.db import connection
 from django_pgqueue.core.outcomes import Held
 from django_pgqueue.db import effects
 from django_pgqueue.models import Effect, Job
+from tests.support.database.rows import HOUR, ago, from_now, locked, unchanged, while_committing
 from tests.support.helpers import claim_jobs, claim_one
 from tests.support.jobs import enqueue_jobs, insert
-from tests.support.rows import HOUR, ago, from_now, locked, unchanged, while_committing
 
 pytestmark = pytest.mark.django_db
 two_connections = pytest.mark.django_db(transaction=True)

@@ -13,9 +13,9 @@ from django_pgqueue.db.base import CHANNEL
 from django_pgqueue.models import Effect, Job
 from django_pgqueue.testing import run_jobs
 from tests.support.app import option_tasks as tasks
-from tests.support.documents import DOCS, block_with, blocks, code, column
 from tests.support.helpers import InThread, actor, fall_asleep, run_sql, sql, wait_for_waiter, wait_patiently
-from tests.support.workers import wait_for_status
+from tests.support.repository.documents import DOCS, block_with, blocks, code, column
+from tests.support.workers.processes import wait_for_status
 
 pytestmark = pytest.mark.django_db
 

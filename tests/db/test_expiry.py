@@ -5,9 +5,9 @@ from django.db import connection
 
 from django_pgqueue.db import expiry
 from django_pgqueue.models import Effect
+from tests.support.database.rows import HOUR, ago, from_now, locked, unchanged, update, while_committing
 from tests.support.helpers import row
 from tests.support.jobs import insert
-from tests.support.rows import HOUR, ago, from_now, locked, unchanged, update, while_committing
 
 pytestmark = pytest.mark.django_db
 two_connections = pytest.mark.django_db(transaction=True)

@@ -31,10 +31,10 @@ from django_pgqueue.worker.maintenance.heartbeat import Heartbeat
 from django_pgqueue.worker.maintenance.session import MaintenanceSession
 from tests.support.app import tasks
 from tests.support.app.models import Mark
+from tests.support.database.rows import HOUR, ago, unchanged, update
 from tests.support.helpers import actor, claim_jobs, claim_one, row, run_sql, sql, worker_config
 from tests.support.jobs import enqueue, enqueue_jobs, insert
-from tests.support.rows import HOUR, ago, unchanged, update
-from tests.support.stand_ins import FakeChild
+from tests.support.workers.stand_ins import FakeChild
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

@@ -8,9 +8,9 @@ from django_pgqueue.db import deferred_calls, schedules
 from django_pgqueue.db.base import PLANNER_SETTINGS_SQL
 from django_pgqueue.models import DeferredCall, Job, Schedule
 from tests.support.app.action_tasks import unique
+from tests.support.database.rows import ago, update
 from tests.support.helpers import run_sql
 from tests.support.jobs import insert
-from tests.support.rows import ago, update
 
 pytestmark = [pytest.mark.django_db, pytest.mark.system]
 

@@ -13,6 +13,7 @@ from django_pgqueue.db import leases
 from django_pgqueue.db.finalize import finalize
 from django_pgqueue.exceptions import ClaimExpired, WorkerCrashed
 from django_pgqueue.models import Job, JobAttempt
+from tests.support.database.rows import HOUR, ago
 from tests.support.helpers import (
     InThread,
     actor,
@@ -32,7 +33,6 @@ from tests.support.helpers import (
     worker_session,
 )
 from tests.support.jobs import enqueue, enqueue_jobs, insert
-from tests.support.rows import HOUR, ago
 
 two_connections = pytest.mark.django_db(transaction=True)
 

@@ -12,6 +12,7 @@ from django_pgqueue.db.limits import admission
 from django_pgqueue.db.worker_locks import KEYS_SQL
 from django_pgqueue.models import Job, JobDependency
 from django_pgqueue.overrides import override_limit
+from tests.support.database.rows import HOUR, ago, from_now
 from tests.support.helpers import (
     PATIENCE_SECONDS,
     claim_jobs,
@@ -24,7 +25,6 @@ from tests.support.helpers import (
     sql,
 )
 from tests.support.jobs import enqueue, enqueue_jobs, insert
-from tests.support.rows import HOUR, ago, from_now
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

@@ -10,10 +10,10 @@ from django_pgqueue.models import Job, Pause
 from django_pgqueue.monitoring import health
 from django_pgqueue.worker.ipc.protocol import RefreshPauses
 from tests.support.app.models import Mark
+from tests.support.database.rows import ago, unchanged
 from tests.support.helpers import run_sql, wait_until
 from tests.support.jobs import enqueue, enqueue_jobs, new_job
-from tests.support.rows import ago, unchanged
-from tests.support.workers import PipeControlledJob
+from tests.support.workers.processes import PipeControlledJob
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

@@ -3,8 +3,8 @@
 import pytest
 
 from django_pgqueue.db import claim as claiming
+from tests.support.database.plans import EXPLAIN, Plan, copy_tables, fill
 from tests.support.helpers import second_connection, sql, worker_session
-from tests.support.plans import EXPLAIN, Plan, copy_tables, fill
 
 pytestmark = [pytest.mark.system, pytest.mark.django_db]
 

@@ -8,8 +8,8 @@ from django_pgqueue.db.client import connection as connection_module
 from django_pgqueue.db.client import pipeline
 from tests.support.helpers import InThread, job_trigger, row, run_sql, sql, wait_until, worker_session
 from tests.support.jobs import enqueue
-from tests.support.proxy import Proxy
-from tests.support.workers import barrier
+from tests.support.servers.proxy import Proxy
+from tests.support.workers.processes import barrier
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

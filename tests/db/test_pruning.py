@@ -6,9 +6,9 @@ from django.db import connection
 from django_pgqueue.db import pruning
 from django_pgqueue.db.base import fetch
 from django_pgqueue.models import Job, JobAttempt, JobDependency
+from tests.support.database.rows import ago, locked, unchanged, update, without_triggers
 from tests.support.helpers import run_sql
 from tests.support.jobs import add_attempts, insert
-from tests.support.rows import ago, locked, unchanged, update, without_triggers
 
 pytestmark = pytest.mark.django_db
 two_connections = pytest.mark.django_db(transaction=True)

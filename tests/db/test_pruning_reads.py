@@ -8,9 +8,9 @@ from django_pgqueue.db.base import PLANNER_SETTINGS_SQL
 from django_pgqueue.models import Job, querysets
 from django_pgqueue.models.statuses import CURRENT_SETTINGS_SQL
 from tests.support.app.tasks import nothing
+from tests.support.database.reads import pages_read_by, rows_read_by
+from tests.support.database.rows import ago
 from tests.support.helpers import run_sql
-from tests.support.reads import pages_read_by, rows_read_by
-from tests.support.rows import ago
 
 JOBS = 5_000
 STEP_ROWS = 100  # With 50 steps, anything that each step reads in full is obvious.

@@ -8,10 +8,10 @@ from django_pgqueue.db.declarations import declare
 from django_pgqueue.db.workers import WorkerReport, report_worker
 from django_pgqueue.models import Schedule, ScheduleProgress, Worker
 from tests.support.app.tasks import add, nothing
+from tests.support.database.rows import HOUR, ago, from_now, unchanged, while_committing
+from tests.support.features.schedules import definition, make_schedule
 from tests.support.helpers import actor
 from tests.support.jobs import insert
-from tests.support.rows import HOUR, ago, from_now, unchanged, while_committing
-from tests.support.schedules import definition, make_schedule
 
 pytestmark = pytest.mark.django_db
 two_connections = pytest.mark.django_db(transaction=True)

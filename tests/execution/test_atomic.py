@@ -27,7 +27,7 @@ from tests.support.helpers import (
     second_connection,
     wait_until,
 )
-from tests.support.proxy import Proxy
+from tests.support.servers.proxy import Proxy
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

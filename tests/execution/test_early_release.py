@@ -20,7 +20,7 @@ from tests.support.app import tasks
 from tests.support.app.models import Mark
 from tests.support.app.worker_tasks import read_gather_and_write
 from tests.support.helpers import pid_of, receiving, run_sql, second_connection, sql, wait_for_waiter, wait_until
-from tests.support.slots import ended, submit
+from tests.support.workers.slots import ended, submit
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
 

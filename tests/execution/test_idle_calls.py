@@ -10,7 +10,7 @@ from django_pgqueue.core.conf import Reuse
 from django_pgqueue.execution.connections import idle_calls, logins, session_pool
 from django_pgqueue.execution.current import current
 from tests.support.helpers import actor, pid_of, receiving, run_sql, sql
-from tests.support.slots import ended, submit
+from tests.support.workers.slots import ended, submit
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

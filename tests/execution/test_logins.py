@@ -11,8 +11,8 @@ from django_pgqueue.core.conf import Reuse
 from django_pgqueue.execution.connections import logins, session_pool
 from django_pgqueue.worker.slots.interruption import cancel_statements
 from tests.support.app.models import Mark
+from tests.support.database.session_state import LEFT, raw, run_jobs_of_a_slot, state, statement
 from tests.support.helpers import pid_of
-from tests.support.session_state import LEFT, raw, run_jobs_of_a_slot, state, statement
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

@@ -18,7 +18,7 @@ from django_pgqueue.execution.connections.early_release import borrowing_connect
 from tests.support.app import tasks
 from tests.support.app.models import Mark
 from tests.support.helpers import pid_of, receiving, run_sql, sql, wait_for_sleeper, wait_until
-from tests.support.slots import ended, stopped, submit
+from tests.support.workers.slots import ended, stopped, submit
 
 pytestmark = [
     pytest.mark.django_db(transaction=True, databases=["default", "other"]),

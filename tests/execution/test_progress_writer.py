@@ -10,10 +10,10 @@ import pytest
 from django_pgqueue.core.job_result import Progress
 from django_pgqueue.execution import progress
 from django_pgqueue.execution.progress import ProgressWriter
+from tests.support.database.rows import locked
 from tests.support.helpers import claim_one, row, wait_until
 from tests.support.jobs import enqueue
-from tests.support.rows import locked
-from tests.support.workers import take_over
+from tests.support.workers.processes import take_over
 
 
 def writer_and_id():

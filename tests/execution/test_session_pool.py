@@ -15,13 +15,13 @@ from django.db.backends.signals import connection_created
 from django_pgqueue.execution.connections import session_pool, sessions
 from django_pgqueue.execution.connections import wrappers as task_connections
 from django_pgqueue.execution.connections.wrappers import reset_connections
-from tests.support.helpers import InThread, actor, pid_of, run_sql, sql, wait_until
-from tests.support.jobs import enqueue
-from tests.support.session_state import (
+from tests.support.database.session_state import (
     LEFT,
     run_jobs_of_a_slot,
     state,
 )
+from tests.support.helpers import InThread, actor, pid_of, run_sql, sql, wait_until
+from tests.support.jobs import enqueue
 
 pytestmark = [
     pytest.mark.django_db(transaction=True, databases=["default", "other"]),

@@ -14,10 +14,10 @@ from django_pgqueue.db.client import keepalives
 from django_pgqueue.db.client.keepalives import Keepalives
 from django_pgqueue.execution.atomic import LateCommit, atomically
 from django_pgqueue.execution.connections import session_pool, silent_failures
+from tests.support.database.session_state import run_jobs_of_a_slot
 from tests.support.helpers import claim_one, job_trigger, pid_of, row, run_sql, second_connection, sql
 from tests.support.jobs import enqueue
-from tests.support.proxy import Proxy
-from tests.support.session_state import run_jobs_of_a_slot
+from tests.support.servers.proxy import Proxy
 
 DEFAULT = Keepalives(10, 10, 7)
 

@@ -6,7 +6,7 @@ from django.db import connections
 from django_pgqueue.db.monitoring import capacity
 from django_pgqueue.execution.connections import session_pool
 from tests.support.helpers import pid_of, run_sql
-from tests.support.slots import ended, submit
+from tests.support.workers.slots import ended, submit
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.direct("counts the server's sessions")]
 

@@ -13,7 +13,7 @@ from django_pgqueue.models import Job
 from django_pgqueue.testing import run_jobs
 from tests.support.app import tasks, worker_tasks
 from tests.support.helpers import row, run_sql, worker_session
-from tests.support.tracing import project as project
+from tests.support.projects.tracing import project as project
 
 pytestmark = pytest.mark.django_db
 

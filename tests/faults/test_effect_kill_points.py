@@ -14,9 +14,9 @@ from django_pgqueue import once
 from django_pgqueue.models import Job
 from tests.support.app import effect_tasks
 from tests.support.app.effect_tasks import ask, pay
-from tests.support.effects import effect_status, run_attempt, run_next_attempt
+from tests.support.features.effects import effect_status, run_attempt, run_next_attempt
 from tests.support.helpers import PATIENCE_SECONDS, row, run_sql, wait_until
-from tests.support.workers import trigger_barrier
+from tests.support.workers.processes import trigger_barrier
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("in_english")]
 

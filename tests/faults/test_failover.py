@@ -10,7 +10,7 @@ from django_pgqueue.models import Declaration, Job, JobAttempt
 from tests.support.app import failover_tasks as tasks
 from tests.support.app.models import Mark
 from tests.support.helpers import backend, database_alias, wait_until
-from tests.support.servers import ask, configure, follow, servers
+from tests.support.servers.postgres import ask, configure, follow, servers
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.slow]
 

@@ -17,12 +17,12 @@ from django_pgqueue.monitoring import doctor, health
 from django_pgqueue.problems.commits import hanging_commits
 from django_pgqueue.problems.workers import WORKERS_PAGE
 from tests.support.app.tasks import nothing
+from tests.support.database.roles import worker_role  # noqa: F401
+from tests.support.features.monitoring import make_due_since, register_fake_worker
 from tests.support.helpers import InThread, database_alias, run_sql, sql, wait_until
 from tests.support.jobs import enqueue
-from tests.support.monitoring import make_due_since, register_fake_worker
-from tests.support.roles import worker_role  # noqa: F401
-from tests.support.servers import servers
-from tests.support.workers import OFTEN
+from tests.support.servers.postgres import servers
+from tests.support.workers.processes import OFTEN
 
 pytestmark = [
     pytest.mark.django_db(transaction=True),

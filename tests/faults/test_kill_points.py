@@ -9,7 +9,7 @@ from django_pgqueue.models import Job, JobAttempt
 from tests.support.app.models import Mark
 from tests.support.app.worker_tasks import atomic_mark_and_wait_for, leave_mark, mark_and_wait_for
 from tests.support.helpers import job_trigger, row, run_sql, wait_until
-from tests.support.workers import (
+from tests.support.workers.processes import (
     CLAIM,
     RECOVERING,
     SUCCESS,

@@ -8,8 +8,8 @@ from django_pgqueue.models import Job, JobAttempt
 from tests.support.app.models import Mark
 from tests.support.app.worker_tasks import fail_once_and_wait, leave_mark, mark_and_wait_for
 from tests.support.helpers import PATIENCE_SECONDS, row, run_sql, wait_until
-from tests.support.proxy import Proxy
-from tests.support.workers import OFTEN, PipeControlledJob, barrier, expire_leases, listener
+from tests.support.servers.proxy import Proxy
+from tests.support.workers.processes import OFTEN, PipeControlledJob, barrier, expire_leases, listener
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

@@ -8,8 +8,8 @@ from django_pgqueue.db import running
 from tests.support.app import failover_tasks as tasks
 from tests.support.app.tasks import nothing
 from tests.support.helpers import wait_until
-from tests.support.proxy import Proxy
-from tests.support.servers import ask, follow, servers
+from tests.support.servers.postgres import ask, follow, servers
+from tests.support.servers.proxy import Proxy
 
 pytestmark = [pytest.mark.system, pytest.mark.django_db(transaction=True)]
 

@@ -6,7 +6,7 @@ import pytest
 
 from tests.support.app.worker_tasks import write_after_reading
 from tests.support.helpers import wait_until
-from tests.support.workers import PipeControlledJob
+from tests.support.workers.processes import PipeControlledJob
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from tests.support.helpers import run_sql, wait_until
-from tests.support.packages import programs_with
-from tests.support.pooler import pooler_of_test_server
-from tests.support.projects import Project, new_database
+from tests.support.projects.packages import programs_with
+from tests.support.projects.project import Project, new_database
+from tests.support.servers.pooler import pooler_of_test_server
 
 pytestmark = [pytest.mark.package, pytest.mark.pgbouncer, pytest.mark.django_db(transaction=True)]
 

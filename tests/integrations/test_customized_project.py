@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.projects import Project, new_database
+from tests.support.projects.project import Project, new_database
 
 pytestmark = [pytest.mark.system, pytest.mark.django_db]
 

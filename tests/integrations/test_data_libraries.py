@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from tests.support.packages import programs_with
-from tests.support.projects import Project
+from tests.support.projects.packages import programs_with
+from tests.support.projects.project import Project
 
 pytestmark = pytest.mark.package
 

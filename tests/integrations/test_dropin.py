@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.documents import ROOT, blocks, column
-from tests.support.projects import Project, new_database
+from tests.support.projects.project import Project, new_database
+from tests.support.repository.documents import ROOT, blocks, column
 
 GUIDE = ROOT / "docs" / "howto" / "from-django-tasks-db.md"
 SAMPLE = ROOT / "tests" / "integrations" / "dropin"

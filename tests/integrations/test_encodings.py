@@ -5,7 +5,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from tests.support.projects import Project, new_database
+from tests.support.projects.project import Project, new_database
 
 pytestmark = [pytest.mark.system, pytest.mark.django_db]
 

@@ -7,9 +7,9 @@ import pytest
 from django.db import connection
 
 from django_pgqueue.models import Job
-from tests.support.documents import ROOT
 from tests.support.jobs import enqueue
-from tests.support.projects import Project, server_environment
+from tests.support.projects.project import Project, server_environment
+from tests.support.repository.documents import ROOT
 
 pytestmark = [pytest.mark.system, pytest.mark.django_db(transaction=True)]
 

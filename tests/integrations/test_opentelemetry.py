@@ -5,8 +5,8 @@ import re
 
 import pytest
 
-from tests.support.documents import DOCS, blocks
-from tests.support.projects import Project, new_database
+from tests.support.projects.project import Project, new_database
+from tests.support.repository.documents import DOCS, blocks
 
 pytestmark = [pytest.mark.system, pytest.mark.django_db]
 

@@ -23,10 +23,10 @@ from django_pgqueue.monitoring import doctor
 from django_pgqueue.worker.supervisor.listener import Listener
 from tests.support.app import model_tasks, transaction_tasks
 from tests.support.app.worker_tasks import fail, leave_mark
+from tests.support.database.session_state import LEFT, run_jobs_of_a_slot, state
 from tests.support.helpers import InThread, backend, database_alias, run_sql, sql, wait_until, worker_config
-from tests.support.pooler import pgbouncer
-from tests.support.session_state import LEFT, run_jobs_of_a_slot, state
-from tests.support.stand_ins import FakeChildren
+from tests.support.servers.pooler import pgbouncer
+from tests.support.workers.stand_ins import FakeChildren
 
 pytestmark = [pytest.mark.pgbouncer, pytest.mark.django_db(transaction=True)]
 

@@ -3,8 +3,8 @@
 import pytest
 
 from tests.benchmarks.redis_server import private_redis
-from tests.support.packages import programs_with
-from tests.support.projects import Project, new_database
+from tests.support.projects.packages import programs_with
+from tests.support.projects.project import Project, new_database
 
 pytestmark = [pytest.mark.package, pytest.mark.django_db]
 

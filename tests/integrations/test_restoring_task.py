@@ -3,7 +3,7 @@
 import pytest
 from private_postgres import find_programs
 
-from tests.support.projects import Project, new_database
+from tests.support.projects.project import Project, new_database
 
 pytestmark = [pytest.mark.slow, pytest.mark.django_db]
 

@@ -2,9 +2,9 @@
 
 import pytest
 
-from tests.support.documents import block_with
-from tests.support.packages import programs_with
-from tests.support.projects import Project, new_database
+from tests.support.projects.packages import programs_with
+from tests.support.projects.project import Project, new_database
+from tests.support.repository.documents import block_with
 
 pytestmark = [pytest.mark.package, pytest.mark.django_db]
 

@@ -9,13 +9,13 @@ import pytest
 from django.db import connection
 
 from django_pgqueue.models import Job
-from tests.support.documents import DOCS, ROOT, blocks
 from tests.support.helpers import wait_until
 from tests.support.jobs import new_job
-from tests.support.packages import programs_with
-from tests.support.pooler import pooler_of_test_server
-from tests.support.projects import Project, server_environment
-from tests.support.workers import is_alive
+from tests.support.projects.packages import programs_with
+from tests.support.projects.project import Project, server_environment
+from tests.support.repository.documents import DOCS, ROOT, blocks
+from tests.support.servers.pooler import pooler_of_test_server
+from tests.support.workers.processes import is_alive
 
 pytestmark = [pytest.mark.package, pytest.mark.django_db(transaction=True)]
 

@@ -5,11 +5,11 @@ import shlex
 import pytest
 
 from tests.benchmarks.redis_server import ask_redis, private_redis
-from tests.support.documents import DOCS, ROOT, blocks, code, section, table
 from tests.support.helpers import wait_until
-from tests.support.packages import FOLDER, install
-from tests.support.projects import PATIENCE_SECONDS, Project, new_database
-from tests.support.workers import is_alive
+from tests.support.projects.packages import FOLDER, install
+from tests.support.projects.project import PATIENCE_SECONDS, Project, new_database
+from tests.support.repository.documents import DOCS, ROOT, blocks, code, section, table
+from tests.support.workers.processes import is_alive
 
 pytestmark = [pytest.mark.system, pytest.mark.linux, pytest.mark.django_db]
 

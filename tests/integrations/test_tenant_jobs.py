@@ -6,11 +6,11 @@ import pytest
 from django.db import connection
 
 from django_pgqueue.models import Job
-from tests.support.documents import ROOT
 from tests.support.helpers import run_sql
-from tests.support.packages import programs_with
-from tests.support.projects import Project, server_environment
-from tests.support.tenant_packages import SETUPS, tenant_schemas
+from tests.support.projects.packages import programs_with
+from tests.support.projects.project import Project, server_environment
+from tests.support.projects.tenant_packages import SETUPS, tenant_schemas
+from tests.support.repository.documents import ROOT
 
 pytestmark = [pytest.mark.package, pytest.mark.django_db(transaction=True)]
 

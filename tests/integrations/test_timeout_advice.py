@@ -10,11 +10,11 @@ from django.core.cache.backends.filebased import FileBasedCache
 
 from django_pgqueue.models import Job
 from tests.support.app.models import Mark
-from tests.support.documents import DOCS, ROOT, blocks
 from tests.support.helpers import make_due, wait_until
 from tests.support.jobs import new_job
-from tests.support.packages import programs_with
-from tests.support.workers import wait_for_mark, wait_for_status
+from tests.support.projects.packages import programs_with
+from tests.support.repository.documents import DOCS, ROOT, blocks
+from tests.support.workers.processes import wait_for_mark, wait_for_status
 
 pytestmark = [pytest.mark.package, pytest.mark.django_db(transaction=True)]
 

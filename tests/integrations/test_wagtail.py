@@ -4,9 +4,9 @@ import json
 
 import pytest
 
-from tests.support.documents import ROOT
-from tests.support.packages import programs_with
-from tests.support.projects import Project, new_database
+from tests.support.projects.packages import programs_with
+from tests.support.projects.project import Project, new_database
+from tests.support.repository.documents import ROOT
 
 SITE = ROOT / "tests" / "integrations" / "wagtail_site"
 STATUSES = """

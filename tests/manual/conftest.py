@@ -6,7 +6,7 @@ import pytest
 from django.db import connections
 
 from tests.support.helpers import second_connection, sql
-from tests.support.projects import new_database, server_environment
+from tests.support.projects.project import new_database, server_environment
 
 from .shop import BRIDGE_FILES, CELERY_FILES, FILES, MAIL_FILES, QUEUE_FILES, Shop
 

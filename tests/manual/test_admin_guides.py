@@ -9,10 +9,10 @@ from django.contrib import admin as django_admin
 
 from django_pgqueue.models import Job
 from django_pgqueue.testing import run_jobs
-from tests.support.admin_pages import LIST, OVERVIEW, page_of, requeue_selected, shown_ids
-from tests.support.documents import block_with
-from tests.support.examples import shop as shop
+from tests.support.admin.pages import LIST, OVERVIEW, page_of, requeue_selected, shown_ids
 from tests.support.jobs import make_job
+from tests.support.repository.documents import block_with
+from tests.support.repository.examples import shop as shop
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

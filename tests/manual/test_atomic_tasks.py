@@ -9,8 +9,8 @@ from django_pgqueue.execution import attempt
 from django_pgqueue.execution.atomic import atomically
 from django_pgqueue.models import Job
 from django_pgqueue.testing import run_jobs
-from tests.support.examples import shop as shop
 from tests.support.helpers import StubExecutor, claim_one, make_due
+from tests.support.repository.examples import shop as shop
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

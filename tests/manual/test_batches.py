@@ -12,10 +12,10 @@ from django.utils import timezone
 from django_pgqueue.core.outcomes import MAX_SNOOZES
 from django_pgqueue.models import Job, Schedule
 from tests.support.app.models import Mark
-from tests.support.documents import DOCS, ROOT, blocks
+from tests.support.features.schedules import RARELY_SECONDS, make_tick
 from tests.support.helpers import run_sql, wait_until
-from tests.support.schedules import RARELY_SECONDS, make_tick
-from tests.support.workers import RECOVERING, barrier, expire_leases
+from tests.support.repository.documents import DOCS, ROOT, blocks
+from tests.support.workers.processes import RECOVERING, barrier, expire_leases
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

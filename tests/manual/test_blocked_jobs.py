@@ -8,10 +8,10 @@ from django.db import connection, transaction
 
 from django_pgqueue.models import Job
 from django_pgqueue.testing import advance_time, run_jobs
-from tests.support.documents import DOCS, Procedure, block_with, blocks
-from tests.support.examples import PACKAGE
-from tests.support.examples import shop as shop
 from tests.support.helpers import InThread, claim_one, pid_of, wait_for_waiter
+from tests.support.repository.documents import DOCS, Procedure, block_with, blocks
+from tests.support.repository.examples import PACKAGE
+from tests.support.repository.examples import shop as shop
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

@@ -4,8 +4,8 @@ import pytest
 
 from django_pgqueue.models import Job
 from django_pgqueue.testing import run_jobs
-from tests.support.documents import block_with
-from tests.support.examples import shop as shop
+from tests.support.repository.documents import block_with
+from tests.support.repository.examples import shop as shop
 
 CHAIN = block_with("howto/dependencies.md", "# shop/reports.py").text
 

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.documents import DOCS, Procedure, block_with, blocks
-from tests.support.packages import FOLDER, install
+from tests.support.projects.packages import FOLDER, install
+from tests.support.repository.documents import DOCS, Procedure, block_with, blocks
 
 from .shop import BURST, EACH_JOB_ONCE, FILES, QUEUE_FILES, QUEUE_OBJECTS, Shop
 

@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from tests.support.documents import DOCS, blocks
+from tests.support.repository.documents import DOCS, blocks
 
 from .shop import BRIDGE_FILES, CELERY_FILES, EACH_JOB_ONCE, MAIL_FILES, Shop
 

@@ -7,8 +7,8 @@ import pytest
 from django_pgqueue.models import Job
 from django_pgqueue.problems.kinds import Kind
 from django_pgqueue.testing import advance_time, run_jobs
-from tests.support.examples import shop as shop
-from tests.support.monitoring import findings
+from tests.support.features.monitoring import findings
+from tests.support.repository.examples import shop as shop
 
 MODELS = """
 from django.db import models

@@ -15,14 +15,14 @@ from django_pgqueue import once
 from django_pgqueue.models import DeferredCall, Effect, Job, LaneCall, Schedule
 from django_pgqueue.models.tables import queue_models
 from django_pgqueue.testing import advance_time, run_jobs
-from tests.support.admin_pages import OVERVIEW
+from tests.support.admin.pages import OVERVIEW
 from tests.support.app import tasks
-from tests.support.documents import Procedure, block_with
-from tests.support.examples import PACKAGE
-from tests.support.examples import shop as shop
+from tests.support.database.rows import HOUR, ago, from_now
 from tests.support.helpers import claim_one, run_sql
 from tests.support.jobs import make_job
-from tests.support.rows import HOUR, ago, from_now
+from tests.support.repository.documents import Procedure, block_with
+from tests.support.repository.examples import PACKAGE
+from tests.support.repository.examples import shop as shop
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

@@ -16,10 +16,10 @@ from django_pgqueue import Quota, consume_once
 from django_pgqueue.messaging import broker
 from django_pgqueue.models import Job, Schedule
 from django_pgqueue.testing import advance_time, run_jobs
-from tests.support.documents import DOCS, Procedure, block_with, blocks
-from tests.support.examples import PACKAGE
-from tests.support.examples import shop as shop
 from tests.support.helpers import run_sql
+from tests.support.repository.documents import DOCS, Procedure, block_with, blocks
+from tests.support.repository.examples import PACKAGE
+from tests.support.repository.examples import shop as shop
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from tests.support.documents import Procedure
+from tests.support.repository.documents import Procedure
 
 from .shop import BRIDGE_FILES, BURST, CELERY_FILES, EACH_JOB_ONCE, MAIL_FILES, QUEUE_OBJECTS
 

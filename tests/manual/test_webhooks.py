@@ -6,9 +6,9 @@ import pytest
 
 from django_pgqueue.models import Job
 from django_pgqueue.testing import advance_time, run_jobs
-from tests.support.documents import block_with
-from tests.support.examples import shop as shop
-from tests.support.monitoring import register_fake_worker, run_checks
+from tests.support.features.monitoring import register_fake_worker, run_checks
+from tests.support.repository.documents import block_with
+from tests.support.repository.examples import shop as shop
 
 MODELS = """
 from django.db import models

@@ -16,11 +16,11 @@ from django_pgqueue.models import Job, JobAttempt, Pause
 from django_pgqueue.monitoring import health
 from django_pgqueue.testing import run_jobs
 from tests.support.app.worker_tasks import leave_mark
-from tests.support.documents import ROOT, block_with, blocks
 from tests.support.helpers import run_sql, wait_until
-from tests.support.packages import programs_with
-from tests.support.projects import Project, new_database
-from tests.support.workers import wait_for_status
+from tests.support.projects.packages import programs_with
+from tests.support.projects.project import Project, new_database
+from tests.support.repository.documents import ROOT, block_with, blocks
+from tests.support.workers.processes import wait_for_status
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.django_db(transaction=True)]
 

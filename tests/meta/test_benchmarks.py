@@ -12,7 +12,7 @@ from psycopg.conninfo import make_conninfo
 from tests.benchmarks import __main__ as benchmarks
 from tests.benchmarks import io, mixed, waiting
 from tests.benchmarks.systems import PEERS, System, Variant
-from tests.support.workers import ROOT
+from tests.support.workers.processes import ROOT
 
 FAULTY_WORKER = """
 import signal, sys

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.helpers import wait_until
-from tests.support.workers import children_of, is_alive
+from tests.support.workers.processes import children_of, is_alive
 
 
 @pytest.fixture

@@ -10,7 +10,7 @@ from pathlib import Path
 import private_postgres
 import pytest
 
-from tests.support.documents import ROOT
+from tests.support.repository.documents import ROOT
 
 pytestmark = pytest.mark.system
 
@@ -95,5 +95,5 @@ def test_the_workflow_and_the_release_level_have_every_stage():
     stages = set(re.findall(r"^stage_(\w+)\(\)", script, re.M))
     listed = " ".join(re.findall(r"^\w+_STAGES=\((.*)\)", script, re.M)).split()
 
-    assert set(re.search(r"stage: \[(.*)\]", workflow)[1].split(", ")) == stages - {"windows"}
-    assert stages - set(listed) == {"lint", "docs", "demo", "prerelease", "windows"}
+    assert set(re.search(r"stage: \[(.*)\]", workflow)[1].split(", ")) == stages
+    assert stages - set(listed) == {"lint", "docs", "demo", "prerelease"}

@@ -21,7 +21,7 @@ from django.utils import timezone
 
 from django_pgqueue.models import Job, JobQuerySet
 from tests.models.random_jobs import ERRORS, HOUR, PATHS, STATUSES, Querysets, fill_table
-from tests.support.admin_pages import LIST
+from tests.support.admin.pages import LIST
 
 FAST_SEEDS = 2
 SEEDS = [

@@ -8,7 +8,7 @@ from django_pgqueue import task
 from django_pgqueue.core.masking import MASK
 from django_pgqueue.models import Job, group_secrets
 from django_pgqueue.overrides import list_overrides, override_limit, reset_limit
-from tests.support.admin_pages import LIST, OVERVIEW, text_of
+from tests.support.admin.pages import LIST, OVERVIEW, text_of
 from tests.support.app import admin_tasks, override_tasks
 from tests.support.helpers import run_sql
 from tests.support.jobs import make_job

@@ -7,9 +7,9 @@ from django.db.models.functions import Now
 from django_pgqueue.db.controls import actions
 from django_pgqueue.models import Job, querysets
 from django_pgqueue.models.querysets import Changed
+from tests.support.database.rows import locked, unlocked_ids
 from tests.support.helpers import claim_one, row
 from tests.support.jobs import enqueue_jobs, insert
-from tests.support.rows import locked, unlocked_ids
 
 pytestmark = pytest.mark.django_db
 

@@ -17,9 +17,9 @@ from django_pgqueue.models.stats import BriefReader, read, read_tasks
 from django_pgqueue.worker.ipc.stats_pipe import StatsReader, StatsSender
 from django_pgqueue.worker.maintenance.session import MaintenanceSession
 from django_pgqueue.worker.maintenance.stats_writer import StatsWriter
+from tests.support.features.monitoring import append, fail
 from tests.support.helpers import claim_one, run_sql, worker_config
 from tests.support.jobs import enqueue, enqueue_jobs
-from tests.support.monitoring import append, fail
 
 
 def queue(name="default", **options):

@@ -8,7 +8,7 @@ import pytest
 from django.dispatch import Signal
 
 from django_pgqueue import compat
-from tests.support.monitoring import findings
+from tests.support.features.monitoring import findings
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

@@ -7,11 +7,11 @@ from django_pgqueue.core.formatting import AtLeast
 from django_pgqueue.models import Job
 from django_pgqueue.monitoring.prometheus import StatsCollector
 from django_pgqueue.problems import find_problems
-from tests.support.admin_pages import OVERVIEW, rows_of, text_of
+from tests.support.admin.pages import OVERVIEW, rows_of, text_of
+from tests.support.features.limits import ORDER, RATE, TWO, admit, distinct
+from tests.support.features.monitoring import register_fake_worker
 from tests.support.helpers import claim_one, expire_lease, run_sql
 from tests.support.jobs import enqueue_in
-from tests.support.limits import ORDER, RATE, TWO, admit, distinct
-from tests.support.monitoring import register_fake_worker
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("in_english")]
 

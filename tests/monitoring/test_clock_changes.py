@@ -11,13 +11,13 @@ from django.utils import timezone
 
 from django_pgqueue.db.workers import SILENT_AFTER_SECONDS
 from django_pgqueue.models import Job, LaneCall, Schedule, ScheduleProgress, Worker
-from tests.support.documents import DOCS, blocks
+from tests.support.features.limits import DAILY, ORDER, run_next
+from tests.support.features.monitoring import findings, problems, register_fake_worker, run_checks
+from tests.support.features.schedules import MINUTE, RARELY, SchedulingWorker, definition, jobs, make_tick, progress
 from tests.support.helpers import claim_one, row, run_sql
 from tests.support.jobs import enqueue
-from tests.support.limits import DAILY, ORDER, run_next
-from tests.support.maintenance import stepped_maintenance
-from tests.support.monitoring import findings, problems, register_fake_worker, run_checks
-from tests.support.schedules import MINUTE, RARELY, SchedulingWorker, definition, jobs, make_tick, progress
+from tests.support.repository.documents import DOCS, blocks
+from tests.support.workers.maintenance import stepped_maintenance
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("in_english")]
 

@@ -8,10 +8,10 @@ from django_pgqueue.models import Job, LaneFloor
 from django_pgqueue.models.tables import queue_models
 from django_pgqueue.monitoring import doctor
 from tests.support.app import tasks
+from tests.support.features.limits import admit, finish_job
+from tests.support.features.monitoring import findings
 from tests.support.helpers import claim_one, run_sql
 from tests.support.jobs import enqueue
-from tests.support.limits import admit, finish_job
-from tests.support.monitoring import findings
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

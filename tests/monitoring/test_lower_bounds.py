@@ -15,11 +15,11 @@ from django_pgqueue.db.monitoring import failures, statistics
 from django_pgqueue.models import Job, stats
 from django_pgqueue.monitoring.prometheus import StatsCollector
 from django_pgqueue.problems.blocked_jobs import stuck_dependents
-from tests.support import incident
-from tests.support.admin_pages import OVERVIEW, rows_of, text_of
+from tests.support.admin import incident
+from tests.support.admin.pages import OVERVIEW, rows_of, text_of
+from tests.support.features.monitoring import append, fail, make_worker, problems
 from tests.support.helpers import run_sql
 from tests.support.jobs import make_job
-from tests.support.monitoring import append, fail, make_worker, problems
 
 LIMIT = 4
 

@@ -6,7 +6,7 @@ from types import ModuleType
 import pytest
 from django.core.management import call_command
 
-from tests.support.monitoring import findings, register_fake_worker
+from tests.support.features.monitoring import findings, register_fake_worker
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

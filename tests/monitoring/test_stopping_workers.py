@@ -5,9 +5,9 @@ from django.utils import timezone
 
 from django_pgqueue.models import Job
 from django_pgqueue.problems import find_problems
-from tests.support.admin_pages import OVERVIEW, text_of
+from tests.support.admin.pages import OVERVIEW, text_of
+from tests.support.features.monitoring import make_worker, run_checks
 from tests.support.jobs import enqueue
-from tests.support.monitoring import make_worker, run_checks
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("in_english")]
 

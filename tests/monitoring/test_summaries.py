@@ -4,10 +4,10 @@ import pytest
 
 from django_pgqueue.monitoring import health
 from django_pgqueue.problems.detection import find_problems
+from tests.support.database.rows import HOUR, from_now
+from tests.support.features.limits import TWO, admit
+from tests.support.features.monitoring import register_fake_worker, run_checks
 from tests.support.jobs import enqueue, enqueue_in, enqueue_jobs, make_job
-from tests.support.limits import TWO, admit
-from tests.support.monitoring import register_fake_worker, run_checks
-from tests.support.rows import HOUR, from_now
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("in_english")]
 

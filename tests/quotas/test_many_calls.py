@@ -23,7 +23,7 @@ from django_pgqueue.worker.slots.monitor import SlotMonitor
 from tests.support.app import tasks
 from tests.support.app.models import Mark
 from tests.support.helpers import PATIENCE_SECONDS, name_of, wait_until
-from tests.support.slots import ended, submit
+from tests.support.workers.slots import ended, submit
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

@@ -16,7 +16,7 @@ from django_pgqueue.db.base import fetch
 from django_pgqueue.db.quotas import Limit
 from django_pgqueue.execution.connections.committing import commit_alone
 from django_pgqueue.models import QuotaState
-from tests.support.rows import locked, unchanged, while_committing
+from tests.support.database.rows import locked, unchanged, while_committing
 
 pytestmark = pytest.mark.django_db
 

@@ -14,7 +14,7 @@ from django.db.models import Sum
 from django_pgqueue.models import Job
 from tests.support.app import quota_tasks
 from tests.support.helpers import wait_until
-from tests.support.metered_api import metered_api
+from tests.support.servers.metered_api import metered_api
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

@@ -14,8 +14,8 @@ from django_pgqueue.models import Job
 from django_pgqueue.schedules import declared
 from django_pgqueue.testing import aadvance_time, advance_time, assert_enqueued, run_jobs
 from tests.support.app import tasks
+from tests.support.features.schedules import make_schedule
 from tests.support.helpers import backend, row
-from tests.support.schedules import make_schedule
 
 MINUTE, HOUR, DAY = timedelta(minutes=1), timedelta(hours=1), timedelta(days=1)
 

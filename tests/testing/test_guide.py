@@ -10,8 +10,8 @@ from django.db import transaction
 
 from django_pgqueue.schedules import declared
 from django_pgqueue.testing import assert_enqueued
-from tests.support.documents import DOCS, blocks
-from tests.support.examples import shop as shop
+from tests.support.repository.documents import DOCS, blocks
+from tests.support.repository.examples import shop as shop
 
 
 @pytest.fixture(autouse=True)

@@ -5,7 +5,7 @@ from asgiref.sync import async_to_sync
 from django.db import connections
 
 from django_pgqueue.execution.connections.caller_state import must_query_in_another_thread
-from tests.support.projects import Project, new_database, write_celery_site
+from tests.support.projects.project import Project, new_database, write_celery_site
 
 SUITE = """
 import asyncio

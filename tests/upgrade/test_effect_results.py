@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.support.releases import LAST_RELEASE
+from tests.support.projects.releases import LAST_RELEASE
 
 pytestmark = pytest.mark.history
 

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.support.helpers import sql
-from tests.support.releases import LAST_RELEASE
+from tests.support.projects.releases import LAST_RELEASE
 
 pytestmark = pytest.mark.history
 

@@ -10,10 +10,10 @@ from django.test.utils import CaptureQueriesContext
 from django_pgqueue.db.ddl import schema_locks
 from django_pgqueue.migrations import _locking
 from django_pgqueue.migrations._repair import repair
-from tests.support.catalog import definitions
+from tests.support.database.catalog import definitions
 from tests.support.helpers import InThread, pid_of, run_sql, second_connection, sql, wait_for_waiter, wait_until
-from tests.support.old_workers import APP
-from tests.support.old_workers import empty_schema as empty_schema
+from tests.support.projects.old_workers import APP
+from tests.support.projects.old_workers import empty_schema as empty_schema
 
 pytestmark = [pytest.mark.system, pytest.mark.django_db(transaction=True)]
 

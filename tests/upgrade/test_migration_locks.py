@@ -24,7 +24,7 @@ from tests.support.helpers import (
     wait_until,
 )
 from tests.support.jobs import enqueue
-from tests.support.pooler import pgbouncer
+from tests.support.servers.pooler import pgbouncer
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

@@ -6,9 +6,9 @@ from django.db import ProgrammingError, transaction
 from django_pgqueue.models import Job
 from django_pgqueue.testing import run_jobs
 from tests.support.app.keyed_tasks import ordered, unique
-from tests.support.documents import DOCS, blocks
+from tests.support.features.schedules import make_schedule
 from tests.support.helpers import run_sql
-from tests.support.schedules import make_schedule
+from tests.support.repository.documents import DOCS, blocks
 
 
 @pytest.mark.django_db

@@ -9,7 +9,7 @@ from django.db import connection
 
 from django_pgqueue import sql
 from django_pgqueue.db.ddl import schema
-from tests.support.catalog import definitions
+from tests.support.database.catalog import definitions
 from tests.support.helpers import run_sql
 
 DROPS_SQL = """

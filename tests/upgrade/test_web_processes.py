@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from tests.support.helpers import sql, wait_until
-from tests.support.releases import LAST_RELEASE
+from tests.support.projects.releases import LAST_RELEASE
 
 
 @pytest.mark.system

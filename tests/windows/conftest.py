@@ -1,7 +1,7 @@
 """
 The tests for Windows. They use the installed package, and the server that libpq's environment variables name.
 
-Run them in a virtual environment with ``pytest tests/windows``, or under Wine with ``.ci/run windows``.
+Run them in a virtual environment with ``pytest tests/windows``, as the GitHub workflow does.
 """
 
 import ctypes
@@ -45,7 +45,7 @@ def _empty_tables():
 @pytest.fixture
 def site(tmp_path):
     source = Path(__file__).with_name("site")
-    return shutil.copytree(source, tmp_path / "Łódź site", copy_function=shutil.copyfile)  # Wine 8 can't run copy2().
+    return shutil.copytree(source, tmp_path / "Łódź site")
 
 
 @pytest.fixture
@@ -58,7 +58,6 @@ def manage(site, tmp_path, request):
         return started[-1]
 
     def is_a_process_connected():
-        # A session alone doesn't show it: Wine 8 can leave a socket open if its process is killed while using it.
         return any(each.has_processes() for each in started) and connection.cursor().execute(SESSIONS).fetchall()
 
     failures = request.session.testsfailed

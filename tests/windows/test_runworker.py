@@ -31,7 +31,7 @@ def test_reload_survives_a_syntax_error_at_the_start_and_later(manage, site):
     worker.wait_for("Waiting for a code change")
 
     models.write_text("VERSION = 2")
-    for step in ("Watching for code changes", " starting: ", "is ready"):  # Each is a process, and Wine is slow.
+    for step in ("Watching for code changes", " starting: ", "is ready"):  # Each starts a process.
         worker.wait_for(step)
     assert finished(tasks.describe.enqueue()).return_value == [sys.prefix, 2]
     models.write_text("VERSION =")

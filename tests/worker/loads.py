@@ -15,7 +15,7 @@ from django_pgqueue.worker.ipc.protocol import MORE_JOBS
 from django_pgqueue.worker.supervisor.children import Children
 from tests.support.helpers import fall_asleep
 from tests.support.jobs import enqueue_in, enqueue_jobs
-from tests.support.stand_ins import FakeChild
+from tests.support.workers.stand_ins import FakeChild
 
 STEP_SECONDS = 0.015
 OVERHEAD_SECONDS = 0.002  # for which a job occupies its slot, besides the duration of its task

@@ -15,11 +15,19 @@ from django_pgqueue.problems import find_problems
 from django_pgqueue.worker.maintenance.burst_scheduler import DECLARATION_SECONDS
 from django_pgqueue.worker.maintenance.routines import Unfinished
 from tests.support.app.cancel_tasks import endless
+from tests.support.features.monitoring import make_due_since, run_checks
+from tests.support.features.schedules import (
+    MINUTE,
+    RARELY_SECONDS,
+    SchedulingWorker,
+    jobs,
+    make_schedule,
+    make_tick,
+    progress,
+)
 from tests.support.helpers import backend, claim_one, row
 from tests.support.jobs import enqueue
-from tests.support.maintenance import stepped_maintenance
-from tests.support.monitoring import make_due_since, run_checks
-from tests.support.schedules import MINUTE, RARELY_SECONDS, SchedulingWorker, jobs, make_schedule, make_tick, progress
+from tests.support.workers.maintenance import stepped_maintenance
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("in_english")]
 

@@ -5,9 +5,9 @@ import pytest
 from django_pgqueue.models import Job
 from tests.support.app.handler_tasks import REPAIRED, handle, work, work_async
 from tests.support.app.models import Mark
+from tests.support.features.monitoring import problems
 from tests.support.helpers import run_sql, wait_until
-from tests.support.monitoring import problems
-from tests.support.workers import RECOVERING, barrier, expire_until_recovered, wait_for_mark, wait_for_status
+from tests.support.workers.processes import RECOVERING, barrier, expire_until_recovered, wait_for_mark, wait_for_status
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

@@ -10,7 +10,7 @@ from django_pgqueue.models import Job
 from tests.support.app import option_tasks as tasks
 from tests.support.app.worker_tasks import leave_mark, mark_and_wait_for
 from tests.support.helpers import row
-from tests.support.workers import barrier, wait_for_mark, wait_for_status
+from tests.support.workers.processes import barrier, wait_for_mark, wait_for_status
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

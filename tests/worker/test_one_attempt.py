@@ -9,10 +9,10 @@ from django_pgqueue.models import Job
 from tests.support.app import quota_tasks, tasks
 from tests.support.app.models import Mark
 from tests.support.app.worker_tasks import be_stuck, leave_mark, mark_and_wait_for
+from tests.support.database.roles import worker_role as worker_role
 from tests.support.helpers import row, run_sql, wait_until
-from tests.support.roles import worker_role as worker_role
-from tests.support.slots import ended, submit
-from tests.support.workers import OFTEN, PipeControlledJob, barrier, wait_for_mark, wait_for_status
+from tests.support.workers.processes import OFTEN, PipeControlledJob, barrier, wait_for_mark, wait_for_status
+from tests.support.workers.slots import ended, submit
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

@@ -19,8 +19,8 @@ from django.views.decorators import debug
 from django_pgqueue.core import masking
 from django_pgqueue.worker import private_names
 from tests.support.app import tasks
-from tests.support.documents import ROOT
 from tests.support.helpers import row
+from tests.support.repository.documents import ROOT
 
 
 def test_the_installed_packages_have_all_names():

@@ -10,9 +10,9 @@ from django_pgqueue.models import Job
 from django_pgqueue.worker.child.limit_updater import LimitUpdater
 from django_pgqueue.worker.claiming import cursors, scanner
 from django_pgqueue.worker.ipc.protocol import RefreshPauses
+from tests.support.features.limits import distinct
 from tests.support.helpers import actor, run_sql
 from tests.support.jobs import enqueue, enqueue_in, enqueue_jobs
-from tests.support.limits import distinct
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

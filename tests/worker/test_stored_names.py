@@ -11,7 +11,7 @@ from django_pgqueue.models import Job, Worker
 from tests.support.app.tasks import nothing
 from tests.support.app.worker_tasks import mark_and_wait_for
 from tests.support.helpers import run_sql, wait_until
-from tests.support.workers import barrier, wait_for_mark
+from tests.support.workers.processes import barrier, wait_for_mark
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

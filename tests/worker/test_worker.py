@@ -29,8 +29,8 @@ from tests.support.app.worker_tasks import (
 )
 from tests.support.helpers import claim_of, claim_one, expire_lease, make_due, row, second_connection, wait_until
 from tests.support.jobs import enqueue
-from tests.support.proxy import Proxy
-from tests.support.workers import RECOVERING, barrier, is_alive, wait_for_mark, wait_for_status
+from tests.support.servers.proxy import Proxy
+from tests.support.workers.processes import RECOVERING, barrier, is_alive, wait_for_mark, wait_for_status
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

@@ -11,14 +11,14 @@ from django_pgqueue.db.limits import updates
 from django_pgqueue.models import Job
 from tests.support.app.deployed_tasks import call_marked_service, call_service, call_service_for, call_tenants_service
 from tests.support.app.models import Mark
+from tests.support.database.reads import rows_read_by
+from tests.support.database.rows import HOUR, ago, from_now, update
+from tests.support.features.limits import TWO
+from tests.support.features.monitoring import register_fake_worker
 from tests.support.helpers import claim_one, row, run_sql, wait_until
 from tests.support.jobs import TASK_PATH, enqueue, enqueue_jobs, member
-from tests.support.limits import TWO
-from tests.support.monitoring import register_fake_worker
-from tests.support.reads import rows_read_by
-from tests.support.rows import HOUR, ago, from_now, update
-from tests.support.tenant_packages import tenant_schemas
-from tests.support.workers import barrier, wait_for_mark, wait_for_status
+from tests.support.projects.tenant_packages import tenant_schemas
+from tests.support.workers.processes import barrier, wait_for_mark, wait_for_status
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

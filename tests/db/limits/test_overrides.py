@@ -11,10 +11,10 @@ from django_pgqueue.db.base import PLANNER_SETTINGS_SQL
 from django_pgqueue.db.limits import admission, blocked_jobs, overrides, refunds, repair
 from django_pgqueue.models import Job, LaneCall
 from django_pgqueue.overrides import list_overrides, override_limit, reset_limit
+from tests.support.database.rows import HOUR, ago, locked, while_committing
+from tests.support.features.limits import ERROR, ONE, ORDER, RATE, TWO, admit, distinct, finish_job, run_next
 from tests.support.helpers import actor, claim_one, run_sql, sql
 from tests.support.jobs import enqueue, enqueue_in
-from tests.support.limits import ERROR, ONE, ORDER, RATE, TWO, admit, distinct, finish_job, run_next
-from tests.support.rows import HOUR, ago, locked, while_committing
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

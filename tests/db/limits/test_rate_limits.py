@@ -14,10 +14,20 @@ from django_pgqueue.db.limits import admission, state
 from django_pgqueue.models import Job, LaneCall
 from django_pgqueue.worker.child.limit_updater import LimitUpdater
 from tests.support.app.tasks import nothing
+from tests.support.database.rows import HOUR, unchanged
+from tests.support.features.limits import (
+    DAILY,
+    ERROR,
+    ORDER,
+    RATE,
+    add_start,
+    admit,
+    finish_job,
+    make_checks_due,
+    run_next,
+)
 from tests.support.helpers import claim_jobs, claim_one, make_due, row, run_sql
 from tests.support.jobs import enqueue, enqueue_in
-from tests.support.limits import DAILY, ERROR, ORDER, RATE, add_start, admit, finish_job, make_checks_due, run_next
-from tests.support.rows import HOUR, unchanged
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

@@ -21,12 +21,12 @@ from django_pgqueue.worker.maintenance.routines import Unfinished
 from django_pgqueue.worker.maintenance.session import MaintenanceSession
 from tests.support.app.model_tasks import price
 from tests.support.app.worker_tasks import leave_mark
+from tests.support.database.rows import HOUR, from_now, locked, unchanged, update, without_triggers
+from tests.support.features.limits import ERROR, ONE, ORDER, RATE, TWO, admit, distinct, finish_job
+from tests.support.features.monitoring import register_fake_worker
 from tests.support.helpers import InThread, actor, claim_jobs, claim_one, pausing, run_sql, worker_config
 from tests.support.jobs import enqueue, enqueue_in, enqueue_jobs, insert, member
-from tests.support.limits import ERROR, ONE, ORDER, RATE, TWO, admit, distinct, finish_job
-from tests.support.monitoring import register_fake_worker
-from tests.support.rows import HOUR, from_now, locked, unchanged, update, without_triggers
-from tests.support.workers import wait_for_mark
+from tests.support.workers.processes import wait_for_mark
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

@@ -6,11 +6,11 @@ from django.db import connection
 from django_pgqueue.db.base import PLANNER_SETTINGS_SQL
 from django_pgqueue.db.limits import blocked_jobs
 from django_pgqueue.overrides import override_limit
+from tests.support.database.plans import EXPLAIN, Plan
+from tests.support.database.rows import HOUR, ago, from_now
+from tests.support.features.limits import RATE, add_start
 from tests.support.helpers import run_sql
 from tests.support.jobs import enqueue_in, insert, member
-from tests.support.limits import RATE, add_start
-from tests.support.plans import EXPLAIN, Plan
-from tests.support.rows import HOUR, ago, from_now
 
 pytestmark = pytest.mark.django_db
 

@@ -9,9 +9,9 @@ from django_pgqueue.core.keys import Group
 from django_pgqueue.core.limits import GroupState
 from django_pgqueue.db.limits import state
 from django_pgqueue.models import LaneCall, LaneFloor, LaneOffer
+from tests.support.database.rows import HOUR, ago, from_now
+from tests.support.features.limits import ORDER, RATE, TWO, add_start
 from tests.support.jobs import enqueue_in, member
-from tests.support.limits import ORDER, RATE, TWO, add_start
-from tests.support.rows import HOUR, ago, from_now
 
 pytestmark = pytest.mark.django_db
 

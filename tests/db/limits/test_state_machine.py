@@ -14,10 +14,10 @@ from hypothesis.stateful import (
     run_state_machine_as_test,
 )
 
-from tests.support.keys_machine import (
+from tests.support.features.keys_machine import (
     KeysMachine,
 )
-from tests.support.keys_machine import connection as connection
+from tests.support.features.keys_machine import connection as connection
 
 pytestmark = [pytest.mark.system, pytest.mark.django_db(transaction=True)]
 

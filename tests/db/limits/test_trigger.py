@@ -6,10 +6,10 @@ import pytest
 
 from django_pgqueue.core.keys import Keys
 from django_pgqueue.models import Job, LaneCall
+from tests.support.database.rows import HOUR, ago, from_now, unchanged, update
+from tests.support.features.limits import ONE, ORDER, RATE, TWO, add_start
 from tests.support.helpers import row, run_sql
 from tests.support.jobs import insert, member
-from tests.support.limits import ONE, ORDER, RATE, TWO, add_start
-from tests.support.rows import HOUR, ago, from_now, unchanged, update
 
 pytestmark = pytest.mark.django_db
 

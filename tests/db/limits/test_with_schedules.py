@@ -9,9 +9,9 @@ from django.tasks.exceptions import InvalidTask
 from django_pgqueue import task
 from django_pgqueue.models import Job, Schedule
 from tests.support.app.tasks import import_orders, send_one_receipt, update_search
+from tests.support.features.limits import admit, run_next
+from tests.support.features.schedules import SchedulingWorker, definition, jobs, make_tick, progress
 from tests.support.helpers import row
-from tests.support.limits import admit, run_next
-from tests.support.schedules import SchedulingWorker, definition, jobs, make_tick, progress
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

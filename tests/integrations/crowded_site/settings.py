@@ -45,7 +45,7 @@ SILENCED_SYSTEM_CHECKS = [
 TASKS = {
     "default": {
         "BACKEND": "django_pgqueue.PgQueueBackend",
-        "OPTIONS": {"MIDDLEWARE": ["shop.tenants.TenantMiddleware", "shop.history.HistoryMiddleware"]},
+        "OPTIONS": {"MIDDLEWARE": ["shop.history.HistoryMiddleware"]},
     }
 }
 TENANT_MODEL = "customers.Customer"

@@ -8,7 +8,7 @@ from django.test.utils import CaptureQueriesContext
 from django_pgqueue import KeyHeldByOtherTenant, consume_once, once
 from django_pgqueue.db.base import run_unwrapped
 from django_pgqueue.testing import run_jobs
-from tests.support.tenant_packages import select, tenant_of_next_query
+from tests.support.projects.tenant_packages import select, tenant_of_next_query
 
 from . import tasks
 

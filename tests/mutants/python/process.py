@@ -27,7 +27,7 @@ MARKERS = (
     " or package or history or typing)"
 )
 OPTIONS = ["-qq", "--tb=line", "--assert=plain", "-m", MARKERS]
-OPTIONS += ["--ignore", "tests/meta"]  # many of them would examine the rewritten source
+OPTIONS += ["--ignore", "tests/meta", "--ignore", "tests/manual"]  # many of them would examine the rewritten source
 
 
 class Collected(NamedTuple):

@@ -8,7 +8,7 @@ class SupportConfig(AppConfig):
     name = "tests.support.app"
 
     def ready(self):
-        """Shorten times that no public option sets, as for `OFTEN` and `RECOVERING` of tests.support.workers."""
+        """Shorten times that no public option sets, as for `OFTEN` and `RECOVERING` of the tests' workers."""
         if seconds := os.environ.get("HEARTBEAT_SECONDS"):
             from django_pgqueue.management.commands import runworker
 

@@ -1,4 +1,4 @@
-"""Tasks for `tests.support.tenants.project_with_tenants`."""
+"""Tasks for `tests.support.projects.tenants.project_with_tenants`."""
 
 from django.db import connection
 

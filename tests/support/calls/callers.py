@@ -17,7 +17,7 @@ from django_pgqueue.models import Job
 from django_pgqueue.testing import run_jobs
 from tests.support.app import tasks
 from tests.support.app.models import Mark
-from tests.support.tenant_packages import TENANT_SQL
+from tests.support.projects.tenant_packages import TENANT_SQL
 
 from .entries import NEEDS_A_ROW, RECONNECT_BY_THEMSELVES
 from .rows import HOUR, Rows

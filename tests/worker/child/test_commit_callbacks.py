@@ -7,7 +7,7 @@ from django.db import transaction
 
 from tests.support.app import tasks
 from tests.support.helpers import PATIENCE_SECONDS, row
-from tests.support.slots import ended
+from tests.support.workers.slots import ended
 
 
 @pytest.mark.django_db(transaction=True)

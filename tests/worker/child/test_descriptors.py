@@ -4,7 +4,7 @@ import pytest
 
 from tests.support.app.worker_tasks import list_inherited_descriptors
 from tests.support.helpers import row
-from tests.support.workers import FreshWorker
+from tests.support.workers.processes import FreshWorker
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.linux]
 

@@ -10,7 +10,7 @@ from django_pgqueue.worker.child import completion
 from tests.support.app.context_tasks import act_async, act_atomic, act_sync, enqueue_action
 from tests.support.app.models import Mark
 from tests.support.helpers import PATIENCE_SECONDS, job_trigger, row, second_connection, sql, wait_until
-from tests.support.workers import take_over
+from tests.support.workers.processes import take_over
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

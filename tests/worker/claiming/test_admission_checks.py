@@ -14,10 +14,10 @@ from django_pgqueue.models import LaneCall, LaneFloor, LaneOffer
 from django_pgqueue.worker.claiming import admission_checks
 from django_pgqueue.worker.claiming.admission_checks import AdmissionChecker
 from django_pgqueue.worker.claiming.cursors import DatabaseClock
+from tests.support.database.rows import from_now
+from tests.support.features.limits import ORDER
 from tests.support.helpers import row, worker_session
 from tests.support.jobs import enqueue, enqueue_in, enqueue_jobs
-from tests.support.limits import ORDER
-from tests.support.rows import from_now
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

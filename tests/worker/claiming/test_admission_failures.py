@@ -9,16 +9,16 @@ import pytest
 from django_pgqueue.models import Job, Worker
 from django_pgqueue.worker.claiming.admission_failures import AdmissionFailures
 from tests.support.app import tasks
+from tests.support.database.roles import WorkerRole
+from tests.support.database.roles import worker_role as worker_role
+from tests.support.features.limits import ORDER
+from tests.support.features.monitoring import findings, run_checks
 from tests.support.helpers import row, run_sql, second_connection, sql, wait_until
 from tests.support.jobs import enqueue, enqueue_in, enqueue_jobs
-from tests.support.limits import ORDER
-from tests.support.maintenance import stepped_maintenance
-from tests.support.monitoring import findings, run_checks
-from tests.support.pooler import pgbouncer
-from tests.support.roles import WorkerRole
-from tests.support.roles import worker_role as worker_role
-from tests.support.stand_ins import FakeChild
-from tests.support.workers import wait_for_status
+from tests.support.servers.pooler import pgbouncer
+from tests.support.workers.maintenance import stepped_maintenance
+from tests.support.workers.processes import wait_for_status
+from tests.support.workers.stand_ins import FakeChild
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

@@ -11,10 +11,10 @@ from django_pgqueue.models import Job
 from django_pgqueue.worker.claiming import cursors, scanner
 from django_pgqueue.worker.claiming.claimer import ExpressShare
 from django_pgqueue.worker.claiming.scanner import Scanner
-from tests.support.drivers import ClaimerDriver
+from tests.support.database.rows import ago
 from tests.support.helpers import actor, sql, worker_session
 from tests.support.jobs import INSERT_JOB_SQL, enqueue, enqueue_jobs, insert
-from tests.support.rows import ago
+from tests.support.workers.drivers import ClaimerDriver
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

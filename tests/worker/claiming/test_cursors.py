@@ -14,10 +14,10 @@ from django_pgqueue.db import scan
 from django_pgqueue.models import Job
 from django_pgqueue.worker.claiming import cursors, scanner
 from django_pgqueue.worker.claiming.cursors import Cursors
-from tests.support.drivers import ClaimerDriver
+from tests.support.database.rows import ago
 from tests.support.helpers import PATIENCE_SECONDS, actor, make_due, sql, worker_session
 from tests.support.jobs import INSERT_JOB_SQL, enqueue, enqueue_jobs, insert
-from tests.support.rows import ago
+from tests.support.workers.drivers import ClaimerDriver
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

@@ -13,9 +13,9 @@ from django_pgqueue.db.controls.paused_queues import QueuePause
 from django_pgqueue.models import Job
 from django_pgqueue.worker.claiming import cursors, scanner
 from django_pgqueue.worker.claiming.owner_names import OwnerNames
-from tests.support.drivers import ClaimerDriver
 from tests.support.helpers import actor, make_due, run_sql, sql, worker_session
 from tests.support.jobs import enqueue, enqueue_jobs
+from tests.support.workers.drivers import ClaimerDriver
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

@@ -11,10 +11,10 @@ from django_pgqueue.core.queues import Queues
 from django_pgqueue.db import scan
 from django_pgqueue.worker.claiming import cursors, scanner
 from django_pgqueue.worker.claiming.scanner import Lookback, Scanner, ScanThrottle
-from tests.support.drivers import ClaimerDriver
+from tests.support.database.rows import HOUR, ago
 from tests.support.helpers import actor, run_sql, sql, worker_session
 from tests.support.jobs import enqueue, enqueue_jobs, insert
-from tests.support.rows import HOUR, ago
+from tests.support.workers.drivers import ClaimerDriver
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

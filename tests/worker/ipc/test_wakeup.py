@@ -13,7 +13,7 @@ import pytest
 from django_pgqueue.worker.child.supervisor_link import WakePipe
 from django_pgqueue.worker.ipc.protocol import SCAN, WAKE
 from django_pgqueue.worker.ipc.wakeup import Wakeup
-from tests.support.documents import ROOT
+from tests.support.repository.documents import ROOT
 
 
 @pytest.fixture

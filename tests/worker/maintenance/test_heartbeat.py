@@ -7,7 +7,7 @@ from django_pgqueue.worker.maintenance.heartbeat import Heartbeat
 from django_pgqueue.worker.maintenance.loop import MaintenanceThread
 from tests.support.helpers import claim_jobs, row, second_connection, sql, worker_config
 from tests.support.jobs import enqueue_jobs
-from tests.support.stand_ins import FakeChild
+from tests.support.workers.stand_ins import FakeChild
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

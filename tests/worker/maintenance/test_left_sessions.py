@@ -23,6 +23,7 @@ from django_pgqueue.worker.maintenance.recovery import DeadChild, DeadChildren, 
 from django_pgqueue.worker.maintenance.session import MaintenanceSession
 from django_pgqueue.worker.quarantine import Quarantine
 from tests.support.app.worker_tasks import lock_and_fork
+from tests.support.database.roles import worker_role  # noqa: F401
 from tests.support.helpers import (
     InThread,
     claim_one,
@@ -36,11 +37,10 @@ from tests.support.helpers import (
     worker_config,
 )
 from tests.support.jobs import enqueue
-from tests.support.pooler import pooler_of_test_server
-from tests.support.probes import free_port
-from tests.support.proxy import Proxy
-from tests.support.roles import worker_role  # noqa: F401
-from tests.support.workers import RECOVERING, barrier, expire_until_recovered, wait_for_mark, wait_for_status
+from tests.support.servers.pooler import pooler_of_test_server
+from tests.support.servers.proxy import Proxy
+from tests.support.workers.probes import free_port
+from tests.support.workers.processes import RECOVERING, barrier, expire_until_recovered, wait_for_mark, wait_for_status
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

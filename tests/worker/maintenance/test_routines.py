@@ -18,11 +18,11 @@ from django_pgqueue.problems import find_problems
 from django_pgqueue.worker.maintenance import routines
 from django_pgqueue.worker.maintenance.recovery import CONFIRM_SECONDS
 from django_pgqueue.worker.maintenance.routines import Batch
+from tests.support.features.monitoring import run_checks
+from tests.support.features.schedules import make_schedule, make_tick
 from tests.support.helpers import backend, claim_jobs, job_trigger, row, run_sql, second_connection, sql
 from tests.support.jobs import enqueue, enqueue_jobs
-from tests.support.maintenance import SteppedMaintenance, stepped_maintenance
-from tests.support.monitoring import run_checks
-from tests.support.schedules import make_schedule, make_tick
+from tests.support.workers.maintenance import SteppedMaintenance, stepped_maintenance
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("in_english")]
 

@@ -11,8 +11,8 @@ from django.test import override_settings
 
 from django_pgqueue.models import Schedule, ScheduleProgress
 from django_pgqueue.schedules import Timing
+from tests.support.features.schedules import SchedulingWorker, definition, jobs, make_schedule, make_tick, progress
 from tests.support.helpers import run_sql, wait_until
-from tests.support.schedules import SchedulingWorker, definition, jobs, make_schedule, make_tick, progress
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

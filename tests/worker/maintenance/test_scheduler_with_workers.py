@@ -10,10 +10,10 @@ import psycopg
 import pytest
 
 from django_pgqueue.models import Declaration, Job, Schedule
+from tests.support.features.schedules import jobs
 from tests.support.helpers import run_sql, wait_until
-from tests.support.schedules import jobs
-from tests.support.servers import servers
-from tests.support.workers import PipeControlledJob, trigger_barrier
+from tests.support.servers.postgres import servers
+from tests.support.workers.processes import PipeControlledJob, trigger_barrier
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

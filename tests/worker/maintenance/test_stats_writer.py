@@ -13,7 +13,7 @@ from django_pgqueue.worker.maintenance.session import MaintenanceSession
 from django_pgqueue.worker.maintenance.stats_writer import StatsWriter
 from tests.support.helpers import claim_one, expire_lease, worker_config
 from tests.support.jobs import enqueue
-from tests.support.maintenance import stepped_maintenance
+from tests.support.workers.maintenance import stepped_maintenance
 
 pytestmark = [pytest.mark.system, pytest.mark.django_db(transaction=True)]
 

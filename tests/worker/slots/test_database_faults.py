@@ -15,7 +15,7 @@ from django_pgqueue.sources import borrowing_connections
 from tests.support.app import tasks
 from tests.support.app.models import Mark
 from tests.support.helpers import run_sql, sql
-from tests.support.slots import ended, submit
+from tests.support.workers.slots import ended, submit
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
 

@@ -10,9 +10,9 @@ from django_pgqueue.db.monitoring.running_jobs import LongJob
 from django_pgqueue.models import Job
 from django_pgqueue.problems.tasks import long_jobs
 from tests.support.app import buggy_tasks, tasks
-from tests.support.errors import location_of
+from tests.support.features.errors import location_of
 from tests.support.helpers import backend
-from tests.support.slots import ended, submit
+from tests.support.workers.slots import ended, submit
 
 HOUR = 3_600
 

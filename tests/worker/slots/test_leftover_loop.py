@@ -13,7 +13,7 @@ from django_pgqueue.models import Job
 from tests.support.app import tasks
 from tests.support.app.process_tasks import leave_loop_running, query_and_report_pid
 from tests.support.helpers import PATIENCE_SECONDS, wait_until
-from tests.support.slots import ended, submit
+from tests.support.workers.slots import ended, submit
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

@@ -23,8 +23,8 @@ from django_pgqueue.worker.slots.stacks import format_job_stack
 from tests.support.app import tasks
 from tests.support.app.models import Mark
 from tests.support.helpers import backend, receiving, run_sql, wait_for_sleeper
-from tests.support.slots import ended, submit
-from tests.support.tracing import project as project
+from tests.support.projects.tracing import project as project
+from tests.support.workers.slots import ended, submit
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

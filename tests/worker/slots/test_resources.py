@@ -32,8 +32,8 @@ from django_pgqueue.worker.slots.stopping.stop import AttemptStop
 from tests.support.app import tasks
 from tests.support.app.models import Mark
 from tests.support.helpers import PATIENCE_SECONDS, run_sql, wait_for_sleeper, wait_until
-from tests.support.slots import ended, slot_threads, spin, stopped, submit
-from tests.support.workers import is_alive
+from tests.support.workers.processes import is_alive
+from tests.support.workers.slots import ended, slot_threads, spin, stopped, submit
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

@@ -20,8 +20,8 @@ from django_pgqueue.worker.slots.stopping.interrupter import STARTUP_POLL_SECOND
 from tests.support.app import tasks
 from tests.support.app.models import Mark
 from tests.support.helpers import wait_until
-from tests.support.slots import ended, slot_threads, spin, submit
-from tests.support.stand_ins import RecordingCall
+from tests.support.workers.slots import ended, slot_threads, spin, submit
+from tests.support.workers.stand_ins import RecordingCall
 
 pytestmark = [
     pytest.mark.django_db(transaction=True),

@@ -19,10 +19,10 @@ from django_pgqueue.models import Job
 from django_pgqueue.worker.slots.stopping.interrupter import Interrupter
 from tests.support.app import tasks
 from tests.support.app.models import Mark
+from tests.support.database.slow_queries import SLOW_QUERIES
 from tests.support.helpers import job_trigger, wait_for_sleeper, wait_until
-from tests.support.slots import ended, spin, submit
-from tests.support.slow_queries import SLOW_QUERIES
-from tests.support.workers import barrier
+from tests.support.workers.processes import barrier
+from tests.support.workers.slots import ended, spin, submit
 
 pytestmark = [
     pytest.mark.django_db(transaction=True),

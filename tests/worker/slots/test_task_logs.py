@@ -15,9 +15,9 @@ from django_pgqueue.logs import JobFilter
 from django_pgqueue.models import Job, JobAttempt
 from django_pgqueue.worker.log_writer import LogWriter
 from tests.support.app import tasks
-from tests.support.documents import DOCS, blocks
 from tests.support.helpers import PATIENCE_SECONDS
-from tests.support.slots import ended, submit
+from tests.support.repository.documents import DOCS, blocks
+from tests.support.workers.slots import ended, submit
 
 logger = logging.getLogger("tests.task_logs")
 

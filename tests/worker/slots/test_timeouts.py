@@ -22,7 +22,7 @@ from tests.support.app.worker_tasks import (
     use_shared_queue_in_time,
 )
 from tests.support.helpers import row, wait_until
-from tests.support.workers import (
+from tests.support.workers.processes import (
     OFTEN,
     RECOVERING,
     barrier,

@@ -9,7 +9,7 @@ import pytest
 from tests.support.app.models import Mark
 from tests.support.app.process_tasks import start_programs
 from tests.support.helpers import wait_until
-from tests.support.workers import is_alive, wait_for_status
+from tests.support.workers.processes import is_alive, wait_for_status
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.linux]
 

@@ -12,7 +12,7 @@ from django_pgqueue.worker.supervisor.hangs import (
     ChildMonitor,
     HangDetector,
 )
-from tests.support.stand_ins import FakeChild
+from tests.support.workers.stand_ins import FakeChild
 
 GRACE = 25.0
 

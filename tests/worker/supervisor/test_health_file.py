@@ -12,11 +12,11 @@ from django_pgqueue.models import Worker
 from django_pgqueue.worker.supervisor import health_file
 from django_pgqueue.worker.supervisor.health_file import HealthFile
 from tests.support.app.worker_tasks import leave_mark
-from tests.support.documents import DOCS
+from tests.support.database.roles import worker_role as worker_role
 from tests.support.helpers import run_sql, wait_until
-from tests.support.proxy import Proxy
-from tests.support.roles import worker_role as worker_role
-from tests.support.workers import OFTEN, PipeControlledJob
+from tests.support.repository.documents import DOCS
+from tests.support.servers.proxy import Proxy
+from tests.support.workers.processes import OFTEN, PipeControlledJob
 
 with_database = pytest.mark.django_db(transaction=True)
 

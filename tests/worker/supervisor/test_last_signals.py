@@ -8,10 +8,10 @@ from django_pgqueue.worker.ipc.protocol import MAX_CLAIMS_PER_LINE, SendTaskFini
 from django_pgqueue.worker.supervisor import last_signals
 from django_pgqueue.worker.supervisor.last_signals import config_within, send_last_signals
 from tests.settings import database_url
+from tests.support.database.rows import unchanged
 from tests.support.helpers import wait_until, worker_config
 from tests.support.jobs import enqueue
-from tests.support.rows import unchanged
-from tests.support.stand_ins import FakeChild
+from tests.support.workers.stand_ins import FakeChild
 
 
 @pytest.mark.system

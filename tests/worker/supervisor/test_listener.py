@@ -19,7 +19,6 @@ from django_pgqueue.worker.supervisor.listener import Listener
 from django_pgqueue.worker.threads import Watchdog
 from tests.support.app.models import Mark
 from tests.support.app.worker_tasks import leave_mark
-from tests.support.dispatchers import in_flight
 from tests.support.helpers import (
     PATIENCE_SECONDS,
     database_alias,
@@ -30,9 +29,10 @@ from tests.support.helpers import (
     worker_config,
 )
 from tests.support.jobs import enqueue
-from tests.support.pooler import pgbouncer
-from tests.support.stand_ins import FakeChildren
-from tests.support.workers import listener
+from tests.support.servers.pooler import pgbouncer
+from tests.support.workers.dispatchers import in_flight
+from tests.support.workers.processes import listener
+from tests.support.workers.stand_ins import FakeChildren
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

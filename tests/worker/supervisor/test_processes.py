@@ -10,7 +10,7 @@ from django_pgqueue.models import Job
 from tests.support.app.models import Mark
 from tests.support.app.worker_tasks import leave_mark, mark_and_wait_for
 from tests.support.helpers import row, wait_until
-from tests.support.workers import barrier
+from tests.support.workers.processes import barrier
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

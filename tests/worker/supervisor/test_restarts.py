@@ -19,7 +19,7 @@ from django_pgqueue.worker.supervisor.hangs import Hang
 from django_pgqueue.worker.supervisor.restarts import ChildManager
 from django_pgqueue.worker.supervisor.supervisor import Supervisor
 from tests.support.helpers import worker_config as config
-from tests.support.stand_ins import FakeChild
+from tests.support.workers.stand_ins import FakeChild
 
 
 @pytest.fixture

@@ -1,0 +1,1 @@
+"""Read and submit the admin's pages, and fill them with jobs."""

@@ -1,0 +1,1 @@
+"""Inspect and change the test database: its schema, rows, plans, roles and sessions."""

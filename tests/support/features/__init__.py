@@ -1,0 +1,1 @@
+"""Situations, cases and reference models for the tests of one feature each."""

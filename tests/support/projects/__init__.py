@@ -1,0 +1,1 @@
+"""Separate Django projects, and the packages and releases that they install."""

@@ -1,0 +1,1 @@
+"""Read the repository itself: its manual, its imports and its commands' parsers."""
