@@ -11,6 +11,7 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 import django
 from django.conf import settings
 from django.core import mail
+from django.utils.module_loading import import_string
 
 requests = []
 
@@ -105,7 +106,16 @@ def main():
     seen["silently"] = [send_silently_with(backend) for backend in (MANDRILL, QUEUED)]
     pre_send.connect(complete_addresses)
     seen["repaired"] = [send_silently_with(backend) for backend in (MANDRILL, QUEUED)]
+    pre_send.disconnect(complete_addresses)
+    pre_send.connect(fail_to_look_up)
+    import_string(QUEUED)(fail_silently=True).send_messages([offer("unknown")])
+    run_jobs()
+    seen["after_outage"] = Job.objects.latest("pk").status
     print(json.dumps(seen))
+
+
+def fail_to_look_up(**signal):
+    raise ConnectionError("The address book is unavailable.")
 
 
 def complete_addresses(message, **signal):
@@ -114,8 +124,6 @@ def complete_addresses(message, **signal):
 
 def send_silently_with(backend):
     """Send three messages with attachments, one to an invalid address. Return the count and the provider's requests."""
-    from django.utils.module_loading import import_string
-
     from django_pgqueue.testing import run_jobs
 
     calendar, legacy, latin = MIMEBase("text", "calendar"), MIMEPart(), MIMEPart()

@@ -49,6 +49,10 @@ def test_a_message_that_the_receivers_leave_invalid_is_cancelled(seen):
     ]
 
 
+def test_a_message_is_retried_if_a_receiver_fails_before_it_could_repair_it(seen):
+    assert seen["after_outage"] == "pending"
+
+
 def test_a_tenants_message_reaches_a_provider_as_anymail_would_have_sent_it(seen):
     queued, requeued, direct = seen["requests"]
     assert queued == direct and queued["message"]["merge_vars"] and queued["message"]["images"]
