@@ -6,7 +6,7 @@ transactions, and the refusals that came before a hangup must not be asked for a
 """
 
 import smtplib
-from itertools import takewhile
+from itertools import dropwhile, takewhile
 
 from . import timeouts
 from .replies import ACCEPTING, CLOSING, Answer, bare_address
@@ -41,7 +41,9 @@ class Transaction:
             self._answers[recipient] = answer
             self._refusals += answer[0] not in ACCEPTING
 
-    def succeed(self, refused: dict[str, Answer]) -> None:
+    def succeed(self, refused: dict[str, Answer] | None) -> None:
+        if refused is None:  # Django ignores the result of sendmail(), so a wrapper may not return it.
+            refused = self._answers
         self._answers = {each: refused.get(each, OK) for each in self.recipients if each not in self._postponed}
 
     def fail(self, error: OSError, *, may_be_sent: bool) -> None:
@@ -69,8 +71,11 @@ class Transaction:
 
         The same codes stand for a full mailbox. They mean that if a later recipient is accepted, or no earlier one.
         """
-        excess = list(takewhile(lambda answer: answer[0] in TOO_MANY_RECIPIENTS, reversed(self._answers.values())))
-        return len(self._answers) - len(excess) if excess and self.accepted else None
+        codes = [code for code, _ in self._answers.values()]
+        last_refusals = list(takewhile(lambda code: code not in ACCEPTING, reversed(codes)))
+        # An unknown address may get its own refusal even beyond the limit.
+        excess = list(dropwhile(lambda code: code not in TOO_MANY_RECIPIENTS, reversed(last_refusals)))
+        return len(codes) - len(excess) if excess and self.accepted else None
 
     @property
     def allows_another(self) -> bool:

@@ -133,6 +133,35 @@ def test_a_full_mailbox_does_not_divide_the_list(smtp):
     assert (smtp.asked, refused_addresses(), statuses()) == ([ADA, full, BOB], [full], ["pending"])
 
 
+@pytest.mark.parametrize("code", [452, 552])
+def test_an_unknown_address_beyond_the_limit_does_not_hide_the_limit(smtp, monkeypatch, code):
+    answer, smtp.max_recipients = Session.answer, 2
+
+    def check_the_address_first(session, command, address):
+        reply = answer(session, command, address)
+        return smtp.replies.get(address, reply.replace("452", str(code)))
+
+    monkeypatch.setattr(Session, "answer", check_the_address_first)
+
+    send_and_run(*readers(5), GONE)
+
+    assert (smtp.recipients, refused_addresses(), statuses()) == (readers(5), [GONE], ["failed"])
+
+
+def test_a_wrapper_of_sendmail_that_returns_nothing_causes_no_second_copy(smtp, monkeypatch):
+    sendmail = smtplib.SMTP.sendmail
+
+    def drop_the_result(*args):
+        sendmail(*args)
+
+    monkeypatch.setattr(smtplib.SMTP, "sendmail", drop_the_result)
+
+    send_and_run(ADA, GONE)
+    retry_now()
+
+    assert (smtp.recipients, refused_addresses(), statuses()) == ([ADA], [GONE], ["failed"])
+
+
 def test_a_timeout_after_a_refusal_still_counts_as_a_silent_server(smtp, monkeypatch):
     monkeypatch.setattr(f"{APP}.smtp.TIMEOUT_SECONDS", 0.3)
     smtp.replies[BOB] = HANG
