@@ -85,6 +85,11 @@ BEGIN
     END IF;
     DELETE FROM django_pgqueue_deferredcall
      WHERE task_path = OLD.task_path AND job_key = format('dead letter %s:%s', OLD.id, OLD.claim_version);
+    -- An atomic handler that requeues its own dead letter needs no mark: this transaction ends it, or is rolled back.
+    -- The lock would block once(), which updates the handler's row on another connection.
+    IF current_setting('django_pgqueue.atomic_job', true) = OLD.handler_job_id::text THEN
+        RETURN NULL;
+    END IF;
     -- An action never waits for a row.
     PERFORM
        FROM django_pgqueue_job

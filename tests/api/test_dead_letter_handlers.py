@@ -467,6 +467,15 @@ class TestAtomicHandler:
 
         assert self.finish(job) == (["handled atomically"], "done")
 
+    def test_it_can_have_an_effect_after_it_has_requeued_its_own_dead_letter(self, monkeypatch):
+        monkeypatch.setattr("django_pgqueue.effects.WAIT_SECONDS", 0)
+
+        job = self.fail_both("requeue")
+
+        assert (job.status, Effect.objects.get().status) == ("failed", "happened")
+        job.requeue()
+        assert self.finish(job) == (["handled atomically"], "done")
+
     def test_it_finishes_if_its_effect_was_repeated_elsewhere(self):
         job = self.fail_both("unknown")
         once("refund", lambda: None, unknown="repeat")

@@ -10,6 +10,7 @@ from django.views.decorators.debug import sensitive_variables
 
 from django_pgqueue import Cancel, Fail, Snooze, Unavailable, once, task
 from django_pgqueue.exceptions import Hold
+from django_pgqueue.models import Job
 
 from .models import Mark
 
@@ -74,7 +75,9 @@ def call_provider(how):
 @task(atomic=True, max_attempts=2, queue_name="email")
 def refund_atomically(how):
     Mark.objects.create(note="handled atomically")
-    if how in ("refused", "unknown", "happened"):
+    if how == "requeue":
+        Job.objects.for_task(deliver).filter(status="failed").requeue()
+    if how in ("refused", "unknown", "happened", "requeue"):
         once("refund", call_provider, how, unknown="repeat", nothing_happened=ConnectionRefusedError)
     if not Mark.objects.filter(note=REPAIRED).exists():
         raise Snooze("1m") if how == "snooze" else OSError("The handler fails too.")
