@@ -19,8 +19,9 @@ from django_pgqueue.models import JobAttempt
 from django_pgqueue.models.finding.table import IdList
 from django_pgqueue.models.statuses import undoing_settings
 
-from .changelist import ERROR_FILTERS, EVERYWHERE_VAR, Counted, JobChangeList
+from .changelist import ERROR_FILTERS, Counted, JobChangeList
 from .job_pages.dead_letters import SHOWN_MESSAGE_CHARS
+from .job_search import EVERYWHERE_VAR
 from .rendering.display import copyable
 from .transactions import has_our_methods, is_our_class
 from .visible_jobs import visible_calls

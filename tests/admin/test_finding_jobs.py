@@ -4,7 +4,6 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from django_pgqueue.admin import filters
 from django_pgqueue.models import Job
 from django_pgqueue.models.finding import table
 from tests.support.admin.pages import LIST, run_action, shown_ids, text_of
@@ -67,7 +66,7 @@ def test_invalid_dates_are_explained_and_select_nothing(admin, query, error):
 @pytest.mark.parametrize("others", [{}, {"status": "done"}, {"queue": "default"}, {"q": "needle"}], ids=str)
 def test_a_past_day_is_listed_from_its_own_slice(admin, monkeypatch, others):
     monkeypatch.setattr(table, "SLICE_ROWS", 3)
-    monkeypatch.setattr(filters, "OUT_OF_ORDER_ROWS", 0)
+    monkeypatch.setattr(table, "OUT_OF_ORDER_ROWS", 0)
     days = [-1, -1, 0, 0, 1, 1, 1, 1, 1, 1, 0]  # The last job was imported.
     ids = [make_job("done", created_at=NOON + timedelta(days=each), args=["needle"]).pk for each in days]
     query = {"from": "2026-03-01", "to": "2026-03-01", **others}

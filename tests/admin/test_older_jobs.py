@@ -7,7 +7,7 @@ from html import unescape
 import pytest
 from django.db.models import Count
 
-from django_pgqueue.admin import JobAdmin, changelist
+from django_pgqueue.admin import JobAdmin, changelist, job_search
 from django_pgqueue.models import Job
 from django_pgqueue.models.finding import table
 from tests.support.admin.forms import submit_form
@@ -24,7 +24,7 @@ both_searches = pytest.mark.parametrize("query", ["?q=needle", "?queue=slow"])
 def matches(monkeypatch):
     """Two matches in each of three slices, newest first. Every search runs out of time after one slice."""
     monkeypatch.setattr(table, "SLICE_ROWS", 3)
-    monkeypatch.setattr(changelist, "SEARCH_SECONDS", 0.0)
+    monkeypatch.setattr(job_search, "SEARCH_SECONDS", 0.0)
     ids = [make_job("held", created_at=NOON + timedelta(days=day)).pk for day in range(9)][::-1]
     del ids[1::3]
     Job.objects.filter(pk__in=ids).update(args=["needle"], queue_name="slow")
@@ -81,7 +81,7 @@ def test_an_action_on_all_matches_counts_and_changes_those_of_any_age(admin, mat
 
 @pytest.mark.parametrize(("query", "data"), [("?q=needle", {"confirmed": "yes"}), ("?queue=slow", {})])
 def test_an_action_whose_search_runs_out_of_time_changes_nothing(admin, matches, monkeypatch, query, data):
-    monkeypatch.setattr(changelist, "ACTION_SEARCH_SECONDS", 0.0)
+    monkeypatch.setattr(job_search, "ACTION_SEARCH_SECONDS", 0.0)
     Job.objects.update(status="done", finished_at=NOON)
 
     page = run_action(admin, "run_again", Job(pk=0), query=f"{query}&older=all", select_across="1", **data)

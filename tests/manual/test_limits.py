@@ -5,7 +5,7 @@ import re
 import pytest
 
 from django_pgqueue import effects
-from django_pgqueue.admin import jobs as admin_jobs
+from django_pgqueue.admin import job_search
 from django_pgqueue.admin.changelist import COUNTED_ROWS
 from django_pgqueue.admin.effects import MAX_ANSWERED
 from django_pgqueue.contrib.mail import validation
@@ -103,7 +103,7 @@ VALUES = [
     [search.MAX_SEARCH_CHARS],
     [table.SLICE_ROWS],
     [calls.PREVIEW_BYTES],
-    [admin_jobs.MAX_CHANGED_MATCHES],
+    [job_search.MAX_CHANGED_MATCHES],
     [blocked_jobs.LISTED_GROUPS],
     [COUNTED_ROWS],
     [backlog.SAMPLED_JOBS],

@@ -88,9 +88,9 @@ def shrink_steps(monkeypatch, random):
         "models.finding.strategies.MAX_TASKS": [2, 50],
         "models.finding.reader.unless_timed_out": [sometimes_time_out],
         "models.finding.actions.unless_timed_out": [sometimes_time_out],
-        "admin.changelist.SEARCH_SECONDS": [0, 0, 3600],
+        "admin.job_search.SEARCH_SECONDS": [0, 0, 3600],
         "admin.changelist.ERROR_COUNT_SECONDS": [0, 3600],
-        "admin.changelist.ACTION_SEARCH_SECONDS": [3600],
+        "admin.job_search.ACTION_SEARCH_SECONDS": [3600],
         "admin.changelist.COUNTED_ROWS": [counted_rows],
         "admin.changelist.CappedPaginator.limit": [counted_rows],
     }.items():

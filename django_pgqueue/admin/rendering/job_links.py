@@ -81,7 +81,7 @@ def outcome_url(request: HttpRequest, site: AdminSite, job: Job) -> str | None:
 
 
 def _effect_in_error(job: Job) -> list[int]:
-    """An effect doesn't list a job that has failed for its missing result, or in a worker before 0.23.0."""
+    """Find the effect by the key in the job's error. No effect lists a job that has failed for its missing result."""
     if job.status != Status.FAILED or not (match := EFFECT_IN_ERROR.search(job.last_error or "")):
         return []
     try:

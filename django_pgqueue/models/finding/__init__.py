@@ -20,6 +20,8 @@ searches, as for ``?queue=mail``:
 2. It reads slices of the table, newest first, until the list is full or it has got as far as its `Reach`.
 3. It returns the IDs, and where a later search can continue. The page then reads its own rows by ID.
 
+For the admin's filters, `creation_times` turns a time into an ID, and `stored_tasks` finds the paths of recent jobs.
+
 These hints guide the planner:
 
 - `analysis.without_status_indexes` hides the status, so that a read by ID uses the primary key.

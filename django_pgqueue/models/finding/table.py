@@ -15,6 +15,7 @@ from django_pgqueue.functions import OwnRowSQL
 
 SLICE_ROWS = 50_000
 MAX_ID = 2**63 - 1
+OUT_OF_ORDER_ROWS = 1_000  # margin for concurrent inserts, whose IDs may be out of order
 
 
 class IdList(OwnRowSQL):
