@@ -23,7 +23,8 @@ from django_pgqueue.core.loggers import keeping_loggers_enabled
 from . import entry, launch
 from .child.main import main
 from .child.startup.advice import is_patched_by_gevent
-from .child.startup.preload import possible_obstacles, prepare_to_fork, serve_forks
+from .child.startup.obstacles import possible_obstacles, prepare_to_fork
+from .child.startup.preload import serve_forks
 from .ipc.fork_server import PR_SET_CHILD_SUBREAPER, ForkedProcess, Server, log_second_import
 from .system import prctl, unix
 
