@@ -5,7 +5,7 @@ If one job kills its process on every attempt, retries that start together die t
 Nobody knows which job is the cause, but any job that has more attempts left than the cause outlives it. So the jobs
 start one after another, and each waits long enough for those before it to crash without it.
 
-Only *suspects* wait: jobs that have been lost before. A single crash, as in a deploy, delays nothing.
+Only *repeaters* wait: jobs that have been lost before. A single crash, as in a deploy, delays nothing.
 
 For example, A, B and C have five attempts and a constant delay of 60 seconds. B kills its process after 10 seconds, so
 a turn takes 1.5 * 10 + 5 = 20 seconds. A and C take much longer.
@@ -55,35 +55,35 @@ def take_turns(constant: float | None, lost: Collection[LostAttempt]) -> Turns:
     def usual_delay(attempt: int) -> float:
         return default_without_jitter(attempt) if constant is None else constant
 
-    if not (suspects := _suspects_in_order(lost)):
+    if not (repeaters := _repeaters_in_order(lost)):
         return {}
-    newcomers = _newcomers_ahead_of(suspects[0], lost)
-    order = newcomers[:1] + suspects  # Newcomers start together, so waiting for the first one covers them all.
+    newcomers = _newcomers_ahead_of(repeaters[0], lost)
+    order = newcomers[:1] + repeaters  # Newcomers start together, so waiting for the first one covers them all.
     if len(order) == 1:
         return {}
-    delays = _one_after_another(order, _turn_seconds(newcomers + suspects), usual_delay)
-    if any(delays[each.job_id] - usual_delay(each.number) > MAX_ADDED_SECONDS for each in suspects):
-        delays = _spread_evenly(suspects, usual_delay)
-    return {each.job_id: min(delays[each.job_id], MAX_DELAY_SECONDS) for each in suspects}
+    delays = _one_after_another(order, _turn_seconds(newcomers + repeaters), usual_delay)
+    if any(delays[each.job_id] - usual_delay(each.number) > MAX_ADDED_SECONDS for each in repeaters):
+        delays = _spread_evenly(repeaters, usual_delay)
+    return {each.job_id: min(delays[each.job_id], MAX_DELAY_SECONDS) for each in repeaters}
 
 
-def _suspects_in_order(lost: Collection[LostAttempt]) -> list[LostAttempt]:
+def _repeaters_in_order(lost: Collection[LostAttempt]) -> list[LostAttempt]:
     """
     Return the jobs that were lost before and will be retried, those with the most attempts left first.
 
     The order among equals is reversed each time, so that within two attempts, each job starts after each of the others.
     """
-    suspects = [each for each in lost if each.is_repeat and each.number > 1 and each.attempts_left > 0]
-    return sorted(suspects, key=lambda job: (-job.attempts_left, job.job_id if job.attempts_left % 2 else -job.job_id))
+    repeaters = [each for each in lost if each.is_repeat and each.number > 1 and each.attempts_left > 0]
+    return sorted(repeaters, key=lambda job: (-job.attempts_left, job.job_id if job.attempts_left % 2 else -job.job_id))
 
 
-def _newcomers_ahead_of(suspect: LostAttempt, lost: Collection[LostAttempt]) -> list[LostAttempt]:
+def _newcomers_ahead_of(repeater: LostAttempt, lost: Collection[LostAttempt]) -> list[LostAttempt]:
     """
-    Return the jobs on their first attempt that have more attempts left than *suspect*, those with the most first.
+    Return the jobs on their first attempt that have more attempts left than *repeater*, those with the most first.
 
-    They keep their usual delay. But one of them may be the cause, and would outlive the suspects unless those wait.
+    They keep their usual delay. But one of them may be the cause, and would outlive the repeaters unless those wait.
     """
-    newcomers = [each for each in lost if each.number == 1 and each.attempts_left > suspect.attempts_left]
+    newcomers = [each for each in lost if each.number == 1 and each.attempts_left > repeater.attempts_left]
     return sorted(newcomers, key=lambda each: -each.attempts_left)
 
 
@@ -102,10 +102,10 @@ def _one_after_another(order: Sequence[LostAttempt], turn_seconds: float, usual_
     return delays
 
 
-def _spread_evenly(suspects: Sequence[LostAttempt], usual_delay: UsualDelay) -> Turns:
-    """Divide MAX_ADDED_SECONDS among the *suspects*. Those with few attempts can't outwait the rest, and go first."""
-    step = MAX_ADDED_SECONDS / max(len(suspects) - 1, 1)
+def _spread_evenly(repeaters: Sequence[LostAttempt], usual_delay: UsualDelay) -> Turns:
+    """Divide MAX_ADDED_SECONDS among the *repeaters*. Those with few attempts can't outwait the rest, and go first."""
+    step = MAX_ADDED_SECONDS / max(len(repeaters) - 1, 1)
     return {
         job.job_id: usual_delay(job.number) + min(position * step, MAX_ADDED_SECONDS)
-        for position, job in enumerate(sorted(suspects, key=lambda each: each.attempts_left))
+        for position, job in enumerate(sorted(repeaters, key=lambda each: each.attempts_left))
     }

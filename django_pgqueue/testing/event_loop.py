@@ -28,6 +28,8 @@ def await_in_shared_loop(function: Callable[[], Awaitable[Any]], *, replaces_own
                 if wrapper not in earlier:
                     del connections[wrapper.alias]
 
+    # async_to_sync() takes no loop as an argument. It creates one for each call, unless this private state says that
+    # the thread was called from a loop through sync_to_async(). So the state names the shared loop during the call.
     state = vars(SyncToAsync.threadlocal)
     before, own = dict(state), state.get("main_event_loop")
     if replaces_own or own is None or not own.is_running():

@@ -92,13 +92,13 @@ def test_the_example_in_the_docstring():
     assert [crash(1, 1, 2, 3), crash(2, 1, 2, 3), crash(3, 1, 2)] == [{}, {1: 60, 2: 80, 3: 100}, {2: 60, 1: 80}]
 
 
-def test_a_suspect_outwaits_the_new_job_with_the_most_attempts():
+def test_a_repeater_outwaits_the_new_job_with_the_most_attempts():
     lost = [LostAttempt(1, 2, 3, 2.0, True), LostAttempt(2, 1, 4, 10.0, False), LostAttempt(3, 1, 5, 2.0, False)]
 
     assert take_turns(None, lost) == {1: 15 + 20 + 60 + 20 + 240 + 20}
 
 
-def test_a_suspect_does_not_wait_for_a_new_job_with_equally_many_attempts_left():
+def test_a_repeater_does_not_wait_for_a_new_job_with_equally_many_attempts_left():
     assert take_turns(None, [LostAttempt(1, 2, 3, 10.0, True), LostAttempt(2, 1, 3, 10.0, False)]) == {}
 
 

@@ -32,9 +32,9 @@ class Damaged:
     """An *index* that is missing, invalid, or not attached to its constraint."""
 
     index: Index
-    exists: bool = False
-    is_valid: bool = False
-    is_attached: bool = False
+    exists: bool
+    is_valid: bool
+    is_attached: bool
 
 
 def expected(connection: BaseDatabaseWrapper, models: Sequence[type[Model]]) -> list[Index]:
@@ -81,10 +81,13 @@ SELECT CASE WHEN indisprimary THEN owner.relname || '_pkey' ELSE class.relname::
 def damaged(connection: BaseDatabaseWrapper, models: Sequence[type[Model]]) -> list[Damaged]:
     """Return the damaged indexes of those *models* whose tables exist."""
     tables = [table.name for table in relations(connection, [model._meta.db_table for model in models])]
-    states = {name: (True, *state) for name, *state in fetch(connection, STATES_SQL, {"tables": tables})}
-    indexes = expected(connection, [model for model in models if model._meta.db_table in tables])
-    found = [Damaged(index, *states.get(index.name, ())) for index in indexes]
-    return [each for each in found if not each.is_valid or (each.index.constraint and not each.is_attached)]
+    states = {name: state for name, *state in fetch(connection, STATES_SQL, {"tables": tables})}
+    found = []
+    for index in expected(connection, [model for model in models if model._meta.db_table in tables]):
+        is_valid, is_attached = states.get(index.name, (False, False))
+        if not is_valid or (index.constraint and not is_attached):
+            found.append(Damaged(index, index.name in states, is_valid, is_attached))
+    return found
 
 
 def rebuild(connection: BaseDatabaseWrapper, damage: Damaged) -> None:
