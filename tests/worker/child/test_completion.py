@@ -88,7 +88,7 @@ def test_a_success_is_unrecorded_unless_its_task_has_committed_it(make_slots, mo
     monkeypatch.setitem(tasks.ACTS, "succeed", int)
     task.enqueue("succeed")
 
-    jobs.start([claim_one()], {}, float("inf"))
+    slots.submit(jobs.publish([claim_one()], {}, float("inf")))
 
     wait_until(lambda: not jobs.unfinished(), "the attempt to end")
     assert len(jobs.unrecorded_successes()) == count
