@@ -12,7 +12,7 @@ Every row asks for an admission check at its *due_at*. Some also carry state unt
     A change to a group                            any other row
 
 The triggers in ``sql/`` and the partial indexes of `LaneCall` spell out the same values, so these can't change without
-a migration. "Kinds of checks" in docs/internals/architecture.md says who writes and reads each kind.
+a migration. "Kinds of checks" in docs/internals/admission.md says who writes and reads each kind.
 """
 
 from django_pgqueue.core.limits import FAR_FUTURE
