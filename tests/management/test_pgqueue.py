@@ -288,6 +288,18 @@ def test_list_shows_and_searches_arguments(pgqueue):
     assert len(json.loads(pgqueue("list", "--search", "123", "--search", "4", "--json"))) == 2
 
 
+@pytest.mark.parametrize(
+    "texts", [["invoice <ann@example.com>"], ["Order 12 <ann@example.com>"], ["Invoice", "<ann@example.com>"]]
+)
+def test_a_word_that_narrows_a_search_is_not_taken_for_the_name_in_an_address(pgqueue, texts):
+    wanted = add.enqueue("Ann <ann@example.com>", "Invoice for order 12").job_id
+    add.enqueue("Ann <ann@example.com>", "Welcome")
+
+    pgqueue("cancel", *(f"--search={text}" for text in texts))
+
+    assert [job.pk for job in Job.objects.filter(status="cancelled")] == [wanted]
+
+
 def test_an_expired_job_is_shown_as_expired_and_stays_cancelled_in_json(pgqueue):
     expired = make_job("cancelled", cancel_reason="expired", expires_at=NOON)
     make_job("cancelled")
