@@ -14,7 +14,7 @@ from django.test.utils import override_settings
 from django.utils.log import AdminEmailHandler
 
 from django_pgqueue import once
-from django_pgqueue.contrib.mail import EmailBackend, conf
+from django_pgqueue.contrib.mail import EmailBackend, conf, error_reports
 from django_pgqueue.models import Effect, Job
 from django_pgqueue.testing import run_jobs
 from tests.support.app import mail_tasks
@@ -327,6 +327,16 @@ class TestErrorReports:
             run_jobs()
 
         assert (statuses(), smtp.asked) == (["failed"], [GONE] * 3)
+
+    @pytest.mark.parametrize(("address", "attempts", "is_report"), [(GONE, 2, True), (GREY, 1, True), (GREY, 2, False)])
+    def test_a_threads_mail_to_the_address_of_a_new_dead_letter_is_a_report(self, smtp, address, attempts, is_report):
+        send(address)
+        mail_jobs().update(max_attempts=attempts)
+        run_jobs()
+
+        error_reports.start_process()  # This thread now counts as one that a receiver has started in a worker.
+
+        assert error_reports.is_error_report([mail.EmailMessage(to=[address])]) == is_report
 
     def test_alerts_about_another_task_are_queued_and_their_jobs_are_not_marked(self, smtp):
         def on_finished(task_result, **signal):

@@ -1,6 +1,7 @@
 """What a delivering backend does to a message has its usual effect, and nobody is left out or served twice."""
 
 import threading
+from contextlib import suppress
 from copy import copy
 
 import pytest
@@ -68,6 +69,13 @@ class FailsAfterward(Wrapper):
 class WithoutCount(Wrapper):
     def send_messages(self, messages):
         super().send_messages(messages)
+
+
+class HidesErrors(Wrapper):
+    def send_messages(self, messages):
+        with suppress(OSError):
+            return super().send_messages(messages)
+        return 0
 
 
 class AccountForEach(BaseEmailBackend):
@@ -188,6 +196,12 @@ def test_a_wrapped_backend_that_fails_silently_loses_no_message(send_with, monke
     send_with(Silent, ADA)
 
     assert statuses() == ["pending"] and "ConnectionRefusedError" in mail_jobs().get().last_error
+
+
+def test_a_temporary_refusal_is_retried_although_the_backend_hides_it(send_with):
+    send_with(HidesErrors, GREY)
+
+    assert statuses() == ["pending"] and "450 Greylisted" in mail_jobs().get().last_error
 
 
 def test_an_error_after_sending_does_not_repeat_the_message(smtp, send_with):

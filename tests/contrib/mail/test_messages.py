@@ -130,6 +130,17 @@ def test_a_message_keeps_its_own_id_and_date(smtp):
     assert (message.get_all("Message-ID"), message["Date"].datetime.year) == (["<1@example.com>"], 2030)
 
 
+def test_the_date_is_that_of_queueing(smtp, monkeypatch):
+    queued_at = "Tue, 01 Jan 2030 00:00:00 +0000"
+    with monkeypatch.context() as patch:
+        patch.setattr(f"{APP}.serialization.format_datetime", lambda now: queued_at)
+        offer().send()
+
+    run_jobs()
+
+    assert smtp.received[0].message["Date"] == queued_at
+
+
 def test_a_lazy_subject_keeps_the_senders_language(smtp):
     with translation.override("de"):
         offer(subject=translation.gettext_lazy("Monday")).send()

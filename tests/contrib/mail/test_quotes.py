@@ -126,6 +126,7 @@ def test_no_letter_or_digit_of_a_random_secret_is_left_however_it_is_quoted(form
         ("Code 4829", f"=?utf-8?b?{b64encode(b'Code 4829').decode()}?=", f"=?utf-8?b?{'*' * 12}?="),
         ("https://Xk29fLq8@shop.example/", "https://Xk29fLq8@shop.example/", "https://********@shop.example/"),
         ("ftp://ann:Xk29fLq8@shop.example/", "ftp://ann:Xk29fLq8@shop.example/", "ftp://ann:********@shop.example/"),
+        ("eyJhbG.eyJzdW.SflKxw", "eyJhbG.eyJzdW.SflKxw", "******.******.******"),
         ("shop://Xk29fLq8", "shop://Xk29fLq8", "shop://********"),
     ],
 )

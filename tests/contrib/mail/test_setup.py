@@ -10,6 +10,7 @@ from django.tasks.exceptions import InvalidTask
 from django.test.utils import modify_settings, override_settings
 
 from django_pgqueue.contrib.mail import EmailBackend
+from django_pgqueue.testing import run_jobs
 from tests.support.repository.documents import DOCS, names, section
 
 from .helpers import ADA, APP, QUEUED, USES_MAILERS, mail_settings, queued
@@ -170,6 +171,19 @@ def test_a_router_that_leaves_out_the_tables_is_an_error(smtp, settings):
     settings.DATABASE_ROUTERS = [Router()]
 
     assert list(errors()) == ["django_pgqueue_mail.E002"]
+
+
+def test_a_message_is_stored_beside_its_job_wherever_a_router_sends_other_writes(smtp, settings):
+    class Router:
+        def db_for_write(self, model, **hints):
+            return "other" if model._meta.app_label == "django_pgqueue_mail" else None
+
+    settings.DATABASE_ROUTERS = [Router()]
+
+    mail.send_mail("Hello", "Hello", None, [ADA])
+    run_jobs(raise_errors=True)
+
+    assert smtp.recipients == [ADA]
 
 
 def test_the_backend_says_if_the_app_is_not_installed():
