@@ -27,10 +27,11 @@ MAX_ORDINARY_LETTERS = 15
 # A shorter word occurs in replies by chance. Of a longer word, any piece of PIECE_CHARS counts as a quote.
 MIN_WORD_CHARS, PIECE_CHARS = 4, 6
 
-# What precedes an "@" in the middle of a link may be a password or a token.
-ADDRESS = r"""(?<![^\s<(\["',;])[\w.+-]++@(?P<domain>[\w.-]{1,253})"""
-HOST = r"(?i:https?)://(?![^\s/@]*+@)(?P<host>[\w.-]{1,253})"
-PUBLIC = re.compile(f"{ADDRESS}|{HOST}", re.ASCII)  # In a language without spaces, a code may adjoin either.
+# What precedes an "@" in the middle of a link may be a password or a token. Both patterns match only ASCII, because
+# in a language without spaces, a code may adjoin an address or a host.
+ADDRESS = r"""(?a:(?<![^\s<(\["',;])[\w.+-]++@(?P<domain>[\w.-]{1,253}))"""
+HOST = r"(?a:(?i:https?)://(?![^\s/@]*+@)(?P<host>[\w.-]{1,253}))"
+PUBLIC = re.compile(f"{ADDRESS}|{HOST}")
 # A token or a code may have short parts, as in "ABC-DEF" and "123 456", which are a secret only together.
 WORD = re.compile(r"[\w-]+")
 SPACE_IN_NUMBER = re.compile(r"\s(?<=\d\s)(?=\d)")

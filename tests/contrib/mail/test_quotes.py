@@ -121,6 +121,8 @@ def test_no_letter_or_digit_of_a_random_secret_is_left_however_it_is_quoted(form
         ("您的验证码是4829请勿泄露", "code 4829", "code ****"),
         ("请访问https://shop.example输入4829", "code 4829", "code ****"),
         ("验证码4829已发送至ann@example.com", "code 4829", "code ****"),
+        ("请访问https://shop.example输入4829", "https://shop.example输入4829", "https://shop.example******"),
+        ("验证码4829已发送至ann@example.com", "4829已发送至ann@example.com", "***********@example.com"),
         ("Päß1", Reply.of(550, "Päß1".encode()).text, f"550 {'*' * 18}"),
         ("Päß1", json.dumps("Päß1"), f'"{"*" * 14}"'),
         ("Code 4829", f"=?utf-8?b?{b64encode(b'Code 4829').decode()}?=", f"=?utf-8?b?{'*' * 12}?="),
