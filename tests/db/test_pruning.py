@@ -67,6 +67,16 @@ def test_the_related_rows_of_jobs_that_stay_do_not_shorten_a_batch():
     assert prune(related=2) == (1, old, True)
 
 
+def test_the_dependencies_of_other_jobs_do_not_shorten_a_batch():
+    failed = insert("failed")
+    for _ in range(3):
+        depend(insert("held"), on=failed)
+    depend(insert("done"), on=failed)
+    last = insert("done")
+
+    assert prune(related=2) == (2, last, True)
+
+
 def test_a_batch_ends_before_the_job_that_exceeds_the_related_rows():
     _, second, third = (with_attempts(2) for _ in range(3))
 
@@ -165,3 +175,10 @@ class TestDeleteFinished:
         job_id = insert(status, lane="order:a", lane_waits=True)
 
         assert pruning.delete_finished(connection, [job_id], [status], 0, keep_blocking=keep_blocking) == deleted
+
+    @pytest.mark.parametrize(("statuses", "deleted"), [(["done"], 0), (["done", "cancelled"], 1)], ids=str)
+    def test_a_cancelled_job_keeps_its_dependency_unless_cancelled_jobs_are_deleted_too(self, statuses, deleted):
+        needed = insert("done")
+        depend(insert("cancelled"), on=needed)
+
+        assert pruning.delete_finished(connection, [needed], statuses, 0, keep_blocking=True) == deleted

@@ -2,10 +2,12 @@
 
 import logging
 from datetime import timedelta
+from unittest.mock import Mock
 
 import pytest
 from django.db import connections, transaction
 from django.utils import timezone
+from psycopg.errors import QueryCanceled
 
 from django_pgqueue.core.outcomes import ErrorRecord, Failed, Released, Retried, Succeeded
 from django_pgqueue.core.states import FINISHED
@@ -421,3 +423,30 @@ def test_the_pruner_does_not_pause_for_jobs_that_it_keeps(session, monkeypatch):
 
     assert [pruning.prune() for _ in range(4)] == [0, 0, 0, pruner.SLICE_PAUSE_SECONDS]
     assert Job.objects.count() == 6
+
+
+@two_connections
+def test_after_the_last_slice_the_pruner_pauses_and_starts_again(session):
+    [slow], _ = enqueue_jobs(1), done_jobs(1)
+    pruning = Pruner(worker_config(retention=0), session)
+
+    pause = pruning.prune()
+    Job.objects.filter(pk=slow).update(status="done", finished_at=timezone.now() - timedelta(days=1))
+    pruning.prune()
+
+    assert pause >= pruner.PRUNE_PAUSE_SECONDS / 2
+    assert remaining_ids() == []
+
+
+@two_connections
+def test_a_timeout_reaches_the_caller_and_the_next_slice_has_the_smaller_size(session, monkeypatch):
+    ids = done_jobs(3)
+    routine = Pruner(worker_config(retention=0), session)
+    with monkeypatch.context() as patch, pytest.raises(QueryCanceled):
+        patch.setattr(pruning, "prune", Mock(side_effect=QueryCanceled))
+        routine.prune()
+
+    routine.batch.rows = 2
+    routine.prune()
+
+    assert remaining_ids() == ids[2:]
