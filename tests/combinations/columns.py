@@ -188,8 +188,8 @@ def _wait_for_attempt(cell, call, **conditions):
     wait_until(attempts.exists, f"an attempt with {conditions}")
 
 
-def _written(cell, schema="public"):
-    with schema_context(schema):
+def _written(cell, tenant=None):
+    with schema_context(tenant) if tenant else nullcontext():  # With persistent connections, there are no tenants.
         return list(Mark.objects.filter(note__startswith=f"{cell.name}.").values_list("note", flat=True))
 
 
