@@ -85,7 +85,8 @@ def test_with_a_backlog_for_every_routine_each_makes_progress_and_a_schedule_kee
     }
     maintenance = start()
     schedules = maintenance.routine("schedules")
-    schedules.run(), schedules.run()
+    for _ in range(3):  # Reconciling takes two steps, and a tick that falls due between them takes a third.
+        schedules.run()
     make_tick("by hand", ago=HOUR)  # so that a tick is always due, however fast the test runs
 
     def take_time(routine, run):
