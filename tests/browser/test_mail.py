@@ -27,7 +27,7 @@ def test_a_viewer_cannot_read_a_reset_link_that_a_refusal_quotes(replies, visit)
     for url in (OVERVIEW, LIST, f"{LIST}dead-letters/", page_of(mail_jobs().get())):
         page.goto(url)
         assert TOKEN not in page.content()
-    assert "Spam URL: https://shop.example/reset/******-********/" in page.locator("#pgqueue-latest").inner_text()
+    assert "Spam URL: https://shop.example/*****/******-********/" in page.locator("#pgqueue-latest").inner_text()
 
     page.goto(f"{LIST}?q={TOKEN}")
     assert page.locator("#result_list").count() == 0

@@ -5,6 +5,9 @@ A spam filter may quote the link or the code for which it refuses a message, in 
 counts as a secret, unless it is spelled like an ordinary word, and whatever a reply quotes of it becomes asterisks.
 Only letters and digits are compared, in any case, so that wrapping, escaping and punctuation hide no quote. Status
 codes, addresses and the hosts of links are kept, because they explain the refusal.
+
+A short random token can be spelled like an ordinary word. So the path of a link to one of the message's own sites is
+masked whole.
 """
 
 import email.message
@@ -50,6 +53,7 @@ REPLY_PART = re.compile(
     re.VERBOSE,
 )
 DOMAIN = re.compile(r"(?<![\w-])[\w-]++(?:\.[\w-]+)+")
+LINK = re.compile(rf"""(?P<site>{DOMAIN.pattern})(?::\d+)?(?=[/?#](?P<path>[^\s<>"']+))""")
 BASE64_HEADER = re.compile(r"(?<=\?[bB]\?)[\w+/]+")  # A quote of a raw header can't be compared, but can be decoded.
 
 
@@ -60,7 +64,10 @@ def mask(texts: Iterable[str], message: StoredMessage) -> dict[str, str]:
     words = _UnusualWords(message)
     places = {text: _places_of_pieces(text, words.domains) for text in texts}
     quoted = words.pieces_among({piece for each in places.values() for piece in each})
-    return {text: _masked(text, [each[piece] for piece in quoted & each.keys()]) for text, each in places.items()}
+    return {
+        text: _masked(text, [*(each[piece] for piece in quoted & each.keys()), _places_of_paths(text, words.sites)])
+        for text, each in places.items()
+    }
 
 
 @contextmanager
@@ -90,14 +97,19 @@ def _with_text(error: Exception, text: str) -> Exception:
 
 
 class _UnusualWords:
-    """The words of *message* that may be secrets, and the *domains* of its links and addresses, with their parents."""
+    """
+    The words of *message* that may be secrets.
+
+    *sites* are the hosts of its links. *domains* are those and the hosts of its addresses, with their parents.
+    """
 
     def __init__(self, message: StoredMessage) -> None:
         text = SPACE_IN_NUMBER.sub("-", "\n".join(_texts_of(message)))
         # Most of a long text is ordinary or repeated, and splitting finds that much faster than a pattern.
         text = unquote(" ".join(each for each in set(text.split()) if not _is_ordinary(each)))
         split = PUBLIC.split(text)  # Each address or host leaves the two groups of the pattern.
-        hosts = {each.casefold().strip(".") for each in (*split[1::3], *split[2::3]) if each}
+        self.sites = {each.casefold().strip(".") for each in split[2::3] if each}
+        hosts = self.sites | {each.casefold().strip(".") for each in split[1::3] if each}
         self.domains = {host.split(".", depth)[-1] for host in hosts for depth in range(host.count("."))}
         words = set(WORD.findall(" ".join(split[::3]).replace("_", "-")))
         self._text = " ".join(map(_unusual_parts, words))
@@ -165,6 +177,13 @@ def _places_of_pieces(text: str, domains: set[str]) -> dict[str, list[int]]:
             parts = (part for _letter, part in found[start : start + size])
             places[letters[start : start + size]] += (at for part in parts for at in range(*part.span()))
     return places
+
+
+def _places_of_paths(text: str, sites: set[str]) -> list[int]:
+    """Return the positions of the letters in links to *sites*, where even an ordinary word may be a token."""
+    text = re.sub("(?i)%2F", "///", text)  # The link may be a parameter of another. This keeps the positions.
+    links = (each for each in LINK.finditer(text) if each["site"].casefold() in sites)
+    return [at for each in links for at in range(*each.span("path")) if text[at].isalnum()]
 
 
 def _letters_of(part: re.Match[str]) -> Iterable[str]:

@@ -25,7 +25,7 @@ from .helpers import ADA, GONE, GREY, LINK, TOKEN, mail_jobs, mail_settings, sta
 
 pytestmark = pytest.mark.django_db
 
-HELP, MASKED_LINK = "https://filter.example/help/?page=listed", "https://shop.example/reset/******-********/"
+HELP, MASKED_LINK = "https://filter.example/help/?page=listed", "https://shop.example/*****/******-********/"
 
 
 def stored_rows():
@@ -134,6 +134,20 @@ def test_no_letter_or_digit_of_a_random_secret_is_left_however_it_is_quoted(form
 )
 def test_only_the_quote_is_masked(body, text, kept):
     assert masked(text, body) == kept
+
+
+@pytest.mark.parametrize(
+    ("text", "kept"),
+    [
+        ("Spam: https://shop.example/l/kqzvmwxp found", "Spam: https://shop.example/*/******** found"),
+        ("<SHOP.example:8443/j/abc-defg-hij>", "<SHOP.example:8443/*/***-****-***>"),
+        ("https://shop.example?invite=kqzvmwxp", "https://shop.example?******=********"),
+        ("url=https%3A%2F%2Fshop.example%2fl%2Fkqzvmwxp", "url=https%3A%2F%2Fshop.example%2f*%2F********"),
+        ("See https://example.com/help", "See https://example.com/help"),  # The message has only an address there.
+    ],
+)
+def test_a_token_that_is_spelled_like_a_word_is_masked_in_a_link_to_the_same_site(text, kept):
+    assert masked(text, "Join at https://Shop.example/l/kqzvmwxp.") == kept
 
 
 @pytest.mark.parametrize("code", [482913, uuid.UUID(int=2**128 // 7)])
