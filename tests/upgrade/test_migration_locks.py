@@ -217,13 +217,13 @@ def test_only_a_few_of_many_holders_are_named(tries, begin, capsys):
 @pytest.mark.system
 def test_index_build_outlasts_the_roles_timeout_and_names_whom_it_waits_for(begin, monkeypatch):
     said = []
-    monkeypatch.setattr(_locking, "FIRST_REPORT_SECONDS", 0.1)
+    monkeypatch.setattr(_locking, "FIRST_REPORT_SECONDS", 1.5)
     monkeypatch.setattr(_locking, "say", said.append)
     run_sql("DROP INDEX pgqueue_job_dead")
     backup = begin("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; SELECT 1")
 
     def migrate():
-        run_sql("SET lock_timeout = '1ms'")
+        run_sql("SET lock_timeout = '500ms'")  # Autovacuum may briefly lock a catalog that Django reads first.
         repair("default", verbosity=0)
         return run_sql("SHOW lock_timeout")
 
@@ -232,7 +232,7 @@ def test_index_build_outlasts_the_roles_timeout_and_names_whom_it_waits_for(begi
     enqueue()
     sql(backup, "COMMIT")
 
-    assert migration.result() == [("1ms",)]
+    assert migration.result() == [("500ms",)]
     assert said[0].startswith(f"Waiting to change an index of {JOB}. Blocked by session ")
 
 
