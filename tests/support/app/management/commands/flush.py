@@ -24,6 +24,7 @@ SELECT oid::regclass::text, pg_relation_size(oid) <= 4 * 8192 AND current_settin
 class Command(flush.Command):
     def handle(self, **options: Any) -> None:
         with connections[options["database"]].cursor() as cursor:
+            cursor.execute("RESET lock_timeout")  # A test may have set one, and autovacuum yields only after a second.
             cursor.execute(USED_SQL)
             tables = cursor.fetchall()
             if large := [table for table, is_small in tables if not is_small]:
