@@ -300,6 +300,22 @@ def test_a_word_that_narrows_a_search_is_not_taken_for_the_name_in_an_address(pg
     assert [job.pk for job in Job.objects.filter(status="cancelled")] == [wanted]
 
 
+@pytest.mark.parametrize("text", ["Invoice <ann@example.com>", '"for order" <ann@example.com>', "<ann@example.com>"])
+@pytest.mark.parametrize("command", [["cancel"], ["prune", "--status=cancelled", "--older-than=0"]], ids=str)
+def test_a_command_that_changes_jobs_refuses_what_may_be_a_name_and_an_address(pgqueue, command, text):
+    wanted = add.enqueue("ann@example.com", "Invoice for order 12").job_id
+    other = add.enqueue("ann@example.com", "Welcome").job_id
+
+    with pytest.raises(CommandError, match=r"ambiguous.*Search for ann@example\.com without.*after the address"):
+        pgqueue(*command, f"--search={text}")
+    assert [job.status for job in Job.objects.all()] == ["pending"] * 2
+
+    pgqueue("cancel", "--search=ann@example.com Invoice")
+    assert dict(Job.objects.values_list("pk", "status")) == {wanted: "cancelled", other: "pending"}
+    pgqueue("cancel", "--search=ann@example.com")
+    assert row(other, "status") == ("cancelled",)
+
+
 def test_an_expired_job_is_shown_as_expired_and_stays_cancelled_in_json(pgqueue):
     expired = make_job("cancelled", cancel_reason="expired", expires_at=NOON)
     make_job("cancelled")
